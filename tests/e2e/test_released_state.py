@@ -1,0 +1,80 @@
+"""What earlier releases stored opens, whole, with a real daemon of this version."""
+
+import json
+import subprocess
+from pathlib import Path
+from urllib.parse import urljoin
+
+import pytest
+import requests
+
+from tests.released import DIRECTORY, RELEASES
+
+pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+
+
+def test_state_directory_opens(daemons, release):
+    unpack(release / "state.tar.gz", daemons)
+
+    node = daemons.ready("manager1")
+
+    assert_is_whole(node, release)
+
+
+def test_locked_state_directory_opens_with_its_unlock_key(daemons, release):
+    unpack(release / "state-locked.tar.gz", daemons)
+    node = daemons.ready("manager1")
+    assert "needs to be unlocked" in node.swarmlet("service", "ls", fails=True)
+
+    node.swarmlet("swarm", "unlock", stdin=(release / "unlock-key").read_text())
+
+    assert_is_whole(node, release)
+
+
+def test_backup_is_restored(daemons, release):
+    node = daemons.ready("manager1")
+
+    node.swarmlet(
+        "system", "restore", "--passphrase-file", str(DIRECTORY / "passphrase"), str(release / "swarm.backup")
+    )
+
+    assert_is_whole(node, release)
+
+
+def unpack(archive: Path, daemons):
+    state = daemons.nodes["manager1"].state_dir
+    state.mkdir(mode=0o700, parents=True)
+    command = ["tar", "--no-same-owner", "--strip-components=1", "-xzf", archive, "-C", state]
+    subprocess.run(command, check=True)
+
+
+def assert_is_whole(node, release):
+    """All objects are as the release printed them, tasks run with their secret, and changes are accepted."""
+    node.until(lambda: node.swarmlet("service", "ls"), "a leader")
+    for kind in ("service", "secret", "config", "network"):
+        for stored in json.loads((release / f"{kind}s.json").read_text()):
+            (current,) = json.loads(node.swarmlet(kind, "inspect", stored.get("ID") or stored["Id"]))
+            assert lost(stored, current) == []
+    node.until(lambda: len(node.tasks("web")) == 3 and node.tasks("api"), "running tasks")
+    assert node.swarmlet("service", "exec", "api", "sh", "-c", 'cat "$SWARMLET_SECRETS_DIR/db-password"')
+    node.swarmlet("service", "update", "--detach", "--label-add", "opened=yes", "web")
+    if (token := release / "dashboard-token").exists():
+        link = node.swarmlet("dashboard").split()[0]
+        login = requests.post(
+            urljoin(link, "/api/login"),
+            json={"secret": token.read_text().strip()},
+            headers={"Origin": urljoin(link, "/").rstrip("/")},
+            timeout=30,
+        )
+        assert login.status_code == 200, login.text
+
+
+def lost(stored, current, path=""):
+    """The paths of the stored values that are missing or different now; new keys do not count."""
+    if isinstance(stored, dict) and isinstance(current, dict):
+        # A scheduled job's status follows the clock.
+        keys = stored.keys() - {"Version", "UpdatedAt", "JobStatus"}
+        return [each for key in keys for each in lost(stored[key], current.get(key), f"{path}.{key}")]
+    if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
+        return [each for pair in zip(stored, current, strict=True) for each in lost(*pair, f"{path}[]")]
+    return [] if stored == current else [f"{path}: {stored} is {current}"]
