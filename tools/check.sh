@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Everything that must hold before a change is accepted: generated code, style, types,
 # layers, sizes, tests, coverage. Run it from anywhere, as any user; tests that need root
-# or a Docker Engine skip and say so. Arguments go to pytest.
+# or a Docker Engine skip and say so. With arguments it runs pytest with them, and nothing else.
 #
 #   PYTHON=...       the interpreter of the environment to use (default: .venv/bin/python)
 #   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
@@ -28,6 +28,12 @@ if [ ! -w . ]; then
 fi
 export COVERAGE_FILE=$scratch/coverage
 
+pytest=("$python" -m pytest -o cache_dir="$scratch/pytest")
+if [ "$#" -gt 0 ]; then
+  "${pytest[@]}" "$@"
+  exit
+fi
+
 step() { printf '== %s\n' "$*"; }
 
 step "generated code is current"
@@ -46,15 +52,11 @@ beside() {
 
 beside mypy "$bin/mypy"
 # Compiles the tests, which otherwise every one of the workers does.
-beside collection "$python" -m pytest -o cache_dir="$scratch/pytest" --collect-only -q
+beside collection "${pytest[@]}" --collect-only -q
 beside layers "$bin/lint-imports" "${lint_imports[@]}"
-if [ -x "$bin/ansible-lint" ]; then
-  # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
-  beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
-    ansible-lint -q --offline --profile production
-else
-  echo "not installed: ansible-lint; ansible/ is not checked (pip install -e '.[deploy]')" >&2
-fi
+# It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
+beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
+  ansible-lint -q --offline --profile production
 if command -v vagrant >/dev/null 2>&1; then
   # Without a hypervisor: the settings of those that it is for are not looked at.
   beside vagrant env -C vagrant VAGRANT_HOME="$scratch/vagrant" VAGRANT_DOTFILE_PATH="$scratch/vagrant/local" \
@@ -87,15 +89,12 @@ step "tests"
 # order of their names: those that take longest come first, and small ones fill what is left.
 jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
 # Coverage of what it is asked of below alone: the rest runs faster without.
-"$python" -m pytest -o cache_dir="$scratch/pytest" -n "$jobs" --dist loadfile --no-loadscope-reorder \
-  --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.store --cov=swarmlet.manager "$@" |
+"${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
+  --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.store --cov=swarmlet.manager |
   tee "$scratch/pytest.log"
 
-# A run of chosen tests says nothing about coverage.
-if [ "${CHECK_COVERAGE:-1}" = 1 ]; then
-  for room in "api" "store" "manager/orchestrator" "manager/scheduler" "manager/allocator"; do
-    step "coverage of $room"
-    "$bin/coverage" report --include="swarmlet/$room/*" --omit='swarmlet/api/v1/*' --fail-under=90
-  done
-  tail -n 1 "$scratch/pytest.log"
-fi
+for package in "api" "store" "manager/orchestrator" "manager/scheduler" "manager/allocator"; do
+  step "coverage of $package"
+  "$bin/coverage" report --include="swarmlet/$package/*" --omit='swarmlet/api/v1/*' --fail-under=90
+done
+tail -n 1 "$scratch/pytest.log"
