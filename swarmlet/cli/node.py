@@ -69,7 +69,10 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
         }
         for found in sorted(nodes, key=lambda n: (natural_key(n.description.hostname), n.id))
     ]
-    write_rows(rows, _HEADERS, _SHOWN, template=template, quiet=quiet)
+    # Docker's columns, and during an upgrade one more that shows which nodes are still to do.
+    is_mixed = len({row["SwarmletVersion"] for row in rows} - {""}) > 1
+    shown = (*_SHOWN, "SwarmletVersion") if is_mixed else _SHOWN
+    write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
     if template or quiet:
         return
     for found in nodes:

@@ -106,6 +106,17 @@ def test_node_ls_marks_the_own_node(cluster: FakeDaemon) -> None:
     )
 
 
+def test_node_ls_shows_versions_while_they_differ(cluster: FakeDaemon) -> None:
+    for each in cluster.nodes:
+        is_new = each.description.hostname == "one"
+        each.description.swarmlet_version = "0.2.0+1160.g753d5de" if is_new else "0.1.0"
+
+    header, one, two = cluster.run("node", "ls").stdout.splitlines()
+
+    assert header.endswith("ENGINE VERSION   SWARMLET VERSION")
+    assert (one.split()[-1], two.split()[-1]) == ("0.2.0+1160.g753d5de", "0.1.0")
+
+
 def test_node_ls_says_why_a_node_is_down(cluster: FakeDaemon) -> None:
     status = cluster.nodes[0].status
     status.state, status.message = pb.NODE_STATE_DOWN, "permission denied on its socket"
