@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Iterable
 from typing import Any, Final
 
 import aiohttp
@@ -21,17 +20,16 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.engineapi.node import node_of
 from swarmlet.engineapi.versions import NEWEST, bare_path
 from swarmlet.runtime.docker_connection import (
+    Connection,
     EngineRefused,
     SpokenVersions,
     Version,
-    connector_to,
-    open_streams,
+    message_of,
     spoken_versions,
     unavailable,
     written,
 )
 
-CONNECT_SECONDS_MAX: Final = 5.0
 ANSWER_SECONDS_MAX: Final = 30.0
 """The timeout for requests that are only part of an answer."""
 KNOWN_SECONDS: Final = 5.0
@@ -40,28 +38,17 @@ LEAST_RECOMMENDED: Final[Version] = (1, 44)
 """Some clients refuse servers with an older version."""
 RECOMMEND_SECONDS_MAX: Final = 1.0
 """Clients wait for a ping for two seconds, and go on without an engine where theirs is the swarm."""
-HIJACK_BUFFER_BYTES: Final = 64 * 1024
 
 
 class NoEngine(SwarmletError):
     http_status = 501
 
 
-class Engine:
+class Engine(Connection):
     def __init__(self, url: str) -> None:
-        self.url = url
+        super().__init__(url)
         self.builder = ""
         """Which builder clients are to use, in the engine's words, as it last said."""
-        scheme, _, address = url.partition("://")
-        self._base = "http://docker" if scheme == "unix" else f"http://{address.rstrip('/')}"
-        self._client = aiohttp.ClientSession(
-            connector=connector_to(url),
-            auto_decompress=False,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
-            max_line_size=HIJACK_BUFFER_BYTES,
-            max_field_size=HIJACK_BUFFER_BYTES,
-        )
         self._spoken: asyncio.Task[SpokenVersions] | None = None
         self._known_until = 0.0
 
@@ -88,28 +75,6 @@ class Engine:
         spoken = await self.spoken()
         return f"/v{written(min(max(version, spoken.oldest), spoken.newest))}{path}"
 
-    @contextlib.asynccontextmanager
-    async def request(
-        self,
-        method: str,
-        target: str,
-        *,
-        headers: Iterable[tuple[str, str]] = (),
-        data: Any = None,
-        seconds_max: float | None = None,
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Yields any answer, including errors. Without a limit it waits as long as the client does."""
-        timeout = aiohttp.ClientTimeout(total=seconds_max, sock_connect=CONNECT_SECONDS_MAX)
-        url = URL(self._base + target, encoded=True)
-        try:
-            asked = await self._client.request(
-                method, url, headers=list(headers), data=data, timeout=timeout, allow_redirects=False
-            )
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise unavailable(self.url, error, seconds_max or CONNECT_SECONDS_MAX) from error
-        async with asked:
-            yield asked
-
     async def ask(
         self,
         path: str,
@@ -127,25 +92,15 @@ class Engine:
         ) as answer:
             try:
                 text = await answer.read()
-                said = json.loads(text) if text else None
+                if answer.ok:
+                    return json.loads(text) if text else None
             except (aiohttp.ClientError, TimeoutError, ValueError) as error:
                 raise unavailable(self.url, error, ANSWER_SECONDS_MAX) from error
-        if answer.status >= 400:
-            words = said.get("message") if isinstance(said, dict) else None
-            raise EngineRefused(answer.status, str(words or answer.reason))
-        return said
-
-    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A separate connection, for requests that stop being HTTP after the headers. Raises Unavailable."""
-        try:
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                return await open_streams(self.url)
-        except (OSError, TimeoutError) as error:
-            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+        raise EngineRefused(answer.status, message_of(text) or str(answer.reason))
 
     async def close(self) -> None:
         await cancel(self._spoken)
-        await self._client.close()
+        await super().close()
 
 
 ENGINES = web.AppKey("engines", dict[str, Engine])

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import json
 import re
 
 from aiohttp import web
@@ -12,6 +10,7 @@ from aiohttp import web
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.answers import answer, refusal
 from swarmlet.engineapi.node import node_of
+from swarmlet.registry import credentials
 from swarmlet.registry.reference import ImageReference
 
 AUTH_HEADER = "X-Registry-Auth"
@@ -26,21 +25,9 @@ def registry_auth(request: web.Request) -> bytes:
     if not text:
         return b""
     try:
-        # Some clients write the other alphabet, or leave out the padding.
-        encoded = text.strip().rstrip("=").translate(str.maketrans("+/", "-_")).encode("ascii")
-        given = json.loads(
-            base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-        )
-    except (ValueError, RecursionError):
-        given = None
-    if not isinstance(given, dict):
-        # Without the reason, which may have a part of them.
-        raise InvalidArgument(f"invalid {AUTH_HEADER} header: expected JSON in base64url")
-    # docker-py writes Username where it has the credentials from a helper; for Docker that is the same.
-    given = {key.lower(): value for key, value in given.items()}
-    if not any(given.get(key) for key in ("username", "identitytoken", "registrytoken")):
-        return b""
-    return base64.urlsafe_b64encode(json.dumps(given).encode())
+        return credentials.encode(credentials.decode(text.encode("ascii")))
+    except ValueError:
+        raise InvalidArgument(f"invalid {AUTH_HEADER} header: expected JSON in base64url") from None
 
 
 def pins_itself(request: web.Request, *, is_update: bool = False) -> bool:
@@ -58,11 +45,11 @@ async def inspect(request: web.Request) -> web.Response:
         reference = ImageReference.parse(name)
     except ValueError:
         raise InvalidArgument(f"invalid reference format: {name}") from None
-    credentials = Credentials.from_header(registry_auth(request))
+    login = Credentials.from_header(registry_auth(request))
     if node_of(request).info().runtime != "docker":
         return refusal(501, "no registry is asked: tasks of this node run as programs, whatever their image")
     try:
-        found = await asyncio.to_thread(look_up, reference, credentials)
+        found = await asyncio.to_thread(look_up, reference, login)
     except RegistryError as error:
         return refusal(503 if isinstance(error, RegistryAway) else 404, str(error))
     return answer(

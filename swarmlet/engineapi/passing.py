@@ -18,9 +18,10 @@ from aiohttp.web_protocol import RequestHandler
 
 from swarmlet.api.background import cancel
 from swarmlet.engineapi.answers import Over, refusal
-from swarmlet.engineapi.engine import HIJACK_BUFFER_BYTES, Engine, engine_of, engine_or_none
+from swarmlet.engineapi.engine import Engine, engine_of, engine_or_none
 from swarmlet.engineapi.versions import bare_path, version_asked
 
+HIJACK_BUFFER_BYTES: Final = 64 * 1024
 _OF_A_CONNECTION: Final = frozenset(
     name.lower()
     for name in (
@@ -95,9 +96,10 @@ def _is_of_the_message(name: str) -> bool:
 async def _hijack(request: web.Request, engine: Engine, target: str) -> web.StreamResponse:
     """Gives the client's connection to the engine, whatever that says, until its end."""
     body = await request.read()
-    engine_reader, engine_writer = await engine.connect()
+    engine_reader, engine_writer = await engine.upgrade(
+        request.method, target, _upgrade_headers(request), body
+    )
     try:
-        engine_writer.write(_head(request, target, len(body)) + body)
         client_reader, client_writer = _take_over(request)
         to_engine = asyncio.ensure_future(_carry(client_reader, engine_writer))
         try:
@@ -110,19 +112,15 @@ async def _hijack(request: web.Request, engine: Engine, target: str) -> web.Stre
     return Over()
 
 
-def _head(request: web.Request, target: str, length: int) -> bytes:
+def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
     upgrade = request.headers.get(hdrs.UPGRADE)
     # The end of the connection ends every answer, since its length is not parsed here.
-    lines = [f"{request.method} {target} HTTP/1.1", "Host: docker"]
-    lines += [f"Connection: Upgrade, close\r\nUpgrade: {upgrade}"] if upgrade else ["Connection: close"]
-    lines += [
-        f"{name}: {value}"
+    own = [("Connection", "Upgrade, close"), ("Upgrade", upgrade)] if upgrade else [("Connection", "close")]
+    return own + [
+        (name, value)
         for name, value in request.headers.items()
         if _is_of_the_message(name) and name.lower() != "content-length"
     ]
-    if request.method != hdrs.METH_GET:
-        lines.append(f"Content-Length: {length}")
-    return "\r\n".join([*lines, "\r\n"]).encode("utf-8", "surrogateescape")
 
 
 class _Hijacked(asyncio.StreamReaderProtocol):

@@ -6,17 +6,17 @@ thread or a command. Functions raise Unavailable when the engine does not answer
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any
 
 from swarmlet.lab import engines
 from swarmlet.runtime.engine_address import engine_url, socket_path
 
 if TYPE_CHECKING:
-    from swarmlet.runtime.docker_engine import Engine
+    from docker import APIClient
 
-T = TypeVar("T")
+_THREADS_MAX = 16
 
 
 def engine_answers() -> bool:
@@ -25,56 +25,67 @@ def engine_answers() -> bool:
     return path is not None and engines.engine_answers(path)
 
 
-def ask(question: Callable[[Engine], Awaitable[T]], node_id: str = "") -> T:
-    """What the default engine answers; `Engine.containers` are those of the node."""
-    # Imported here, since that takes as long as all other imports.
-    from swarmlet.runtime.docker_config import OWNER_LABEL
-    from swarmlet.runtime.docker_engine import Engine
-
-    async def run() -> T:
-        engine = Engine(None, labels={OWNER_LABEL: node_id})
-        try:
-            return await question(engine)
-        finally:
-            await engine.close()
-
-    return asyncio.run(run())
-
-
 def kill(node_id: str) -> None:
-    _each(node_id, "POST", "/kill", "running", "paused")
+    _each(node_id, lambda api, container: api.kill(container), "running", "paused")
 
 
 def pause(node_id: str) -> None:
-    _each(node_id, "POST", "/pause", "running")
+    _each(node_id, lambda api, container: api.pause(container), "running")
 
 
 def unpause(node_id: str) -> None:
-    _each(node_id, "POST", "/unpause", "paused")
+    _each(node_id, lambda api, container: api.unpause(container), "paused")
 
 
 def remove(node_id: str) -> None:
-    _each(node_id, "DELETE", "", force=1, v=1)
+    _each(node_id, lambda api, container: api.remove_container(container, force=True, v=True))
+
+
+def has_image(name: str) -> bool:
+    return _try(lambda api, image: api.inspect_image(image), name)  # type: ignore[no-untyped-call]
+
+
+def pull(image: str) -> None:
+    from swarmlet.runtime.docker_client import pull_image
+
+    with engines.client(engine_url()) as api:
+        pull_image(api, image, {})
 
 
 def remove_image(name: str) -> None:
     """Removes an image unless a container, of another lab for instance, still uses it."""
-    ask(lambda engine: engine.call_unless_done("DELETE", f"/images/{name}"))
+    _try(lambda api, image: api.remove_image(image), name)
 
 
 def addresses(node_id: str) -> list[str]:
     """The IPv4 addresses of the node's running containers, on every engine network they are on."""
-    owned = ask(lambda engine: engine.containers(), node_id)
-    networks = [each["NetworkSettings"]["Networks"] for each in owned if each["State"] == "running"]
+    networks = [each["NetworkSettings"]["Networks"] for each in _owned(node_id, "running")]
     return sorted(place["IPAddress"] for each in networks for place in each.values() if place["IPAddress"])
 
 
-def _each(node_id: str, method: str, action: str, *states: str, **parameters: int) -> None:
-    """Sends the request for all of the node's containers at once, or for those in one of the `states`."""
+def _owned(node_id: str, *states: str) -> list[dict[str, Any]]:
+    """The node's containers: all, or those in one of the `states`."""
+    from swarmlet.runtime.docker_config import OWNER_LABEL
 
-    async def act(engine: Engine) -> None:
-        owned = [each["Id"] for each in await engine.containers() if not states or each["State"] in states]
-        paths = [f"/containers/{container_id}{action}" for container_id in owned]
-        await asyncio.gather(*(engine.call_unless_done(method, path, **parameters) for path in paths))
+    with engines.client(engine_url()) as api:
+        found = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
+    return [each for each in found if not states or each["State"] in states]
 
-    ask(act, node_id)
+
+def _each(node_id: str, action: Callable[[APIClient, str], object], *states: str) -> None:
+    with ThreadPoolExecutor(_THREADS_MAX) as threads:
+        list(threads.map(lambda container: _try(action, container["Id"]), _owned(node_id, *states)))
+
+
+def _try(action: Callable[[APIClient, str], object], name: str) -> bool:
+    """False if the object is gone, or in a state that does not allow the action."""
+    from swarmlet.runtime.docker_connection import EngineRefused
+
+    try:
+        with engines.client(engine_url()) as api:
+            action(api, name)
+    except EngineRefused as error:
+        if error.status not in (404, 409):
+            raise
+        return False
+    return True

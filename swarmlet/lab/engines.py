@@ -1,23 +1,31 @@
-"""The requests to an engine that need no client library: a ping, and loading images.
+"""The engines of a lab: whether one answers, a client for it, and loading images. Blocking.
 
-Standard library alone: the first process of a host uses it, and every host has one. Blocking.
+The `docker` package is imported only when it is needed: the first process of every host uses this module.
 """
 
 from __future__ import annotations
 
-import http.client
 import json
 import socket
+from contextlib import AbstractContextManager
 from pathlib import Path
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING
 
-LOAD_SECONDS_MAX = 120.0
+from swarmlet.api.errors import SwarmletError
+
+if TYPE_CHECKING:
+    from docker import APIClient
+
+TIMEOUT_SECONDS = 120.0
 _PING_SECONDS = 2.0
 _LOADED_FILE = "images.json"
 
 
-class NotLoaded(Exception):
-    """The engine refused an image; the text is the engine's."""
+def client(url: str) -> AbstractContextManager[APIClient]:
+    """Raises Unavailable when the engine does not answer, and FailedPrecondition when it refuses."""
+    from swarmlet.runtime.docker_client import Client
+
+    return Client(url, None, TIMEOUT_SECONDS).operation()
 
 
 def engine_answers(path: str | Path) -> bool:
@@ -47,7 +55,7 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
             continue
         try:
             load(socket_path, file, file.with_suffix(".name").read_text())
-        except (OSError, http.client.HTTPException, NotLoaded) as error:
+        except (OSError, SwarmletError) as error:
             errors.append(f"{file} was not loaded: {error}")
             continue
         loaded.add(file.name)
@@ -58,36 +66,17 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
 
 
 def load(socket_path: str | Path, file: Path, name: str) -> None:
-    """`name` is empty for what `docker save` wrote. Raises NotLoaded with the engine's words, or OSError."""
-    if name:
-        repository, _, tag = name.rpartition(":") if ":" in name.rpartition("/")[2] else (name, "", "latest")
-        target = "/images/create?" + urlencode({"fromSrc": "-", "repo": repository, "tag": tag})
-    else:
-        target = "/images/load?quiet=1"
-    connection = _Connection(str(socket_path))
-    try:
-        with file.open("rb") as body:
-            length = str(file.stat().st_size)
-            connection.request(
-                "POST", target, body, {"Content-Type": "application/x-tar", "Content-Length": length}
-            )
-            response = connection.getresponse()
-            said = response.read().decode(errors="replace")
-    finally:
-        connection.close()
-    # The engine answers 200 before it reads the file: later errors are in a line of the answer.
-    lines = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
-    wrong = next((line.get("error") or line.get("message") for line in lines if "error" in line), None)
-    if response.status >= 400 or wrong:
-        raise NotLoaded(str(wrong or said.strip() or response.status))
+    """`name` is empty for what `docker save` wrote. Raises like `client`, or OSError."""
+    from docker.utils import parse_repository_tag
 
+    from swarmlet.runtime.docker_client import raise_for_message
 
-class _Connection(http.client.HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("engine", timeout=LOAD_SECONDS_MAX)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(self._path)
+    with file.open("rb") as body, client(f"unix://{socket_path}") as api:
+        if name:
+            repository, tag = parse_repository_tag(name)
+            output = api.import_image(body, repository, tag or "latest")
+            messages = map(json.loads, output.splitlines())
+        else:
+            messages = api.load_image(body, quiet=True)  # type: ignore[no-untyped-call]
+        for message in messages:
+            raise_for_message(message)

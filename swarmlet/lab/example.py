@@ -61,7 +61,7 @@ def python() -> str:
 
 def image() -> str:
     """The name of a busybox image on the default engine; made or pulled if it is missing. Blocking."""
-    if containers.ask(lambda engine: engine.find(f"/images/{IMAGE}/json")) is not None:
+    if containers.has_image(IMAGE):
         return IMAGE
     path, binary = socket_path(engine_url()), _static_busybox()
     if path is not None and binary is not None:
@@ -70,7 +70,7 @@ def image() -> str:
             engines.load(path, Path(file.name), IMAGE)
         return IMAGE
     try:
-        containers.ask(lambda engine: engine.pull(_FALLBACK_IMAGE, b""))
+        containers.pull(_FALLBACK_IMAGE)
     except SwarmletError as error:
         raise FailedPrecondition(
             "no image for the web service: install the package busybox-static, "

@@ -2,8 +2,8 @@
 
 Started by `hosts` in namespaces of its own. It makes the host's mounts, starts the services in
 DIRECTORY/host.json one after the other, and then reaps orphaned processes: every process of the
-host ends with it, as in a power failure. On SIGHUP it restarts services that have ended. Standard
-library alone, because every host runs one.
+host ends with it, as in a power failure. On SIGHUP it restarts services that have ended. It
+imports little, because every host runs one.
 
 It prints "up" when it runs and continues when it reads a line: by then its network link is
 connected. It exits if its input ends first, because the process that made the host was killed.

@@ -23,6 +23,7 @@ import urllib3
 from requests.adapters import HTTPAdapter
 
 from swarmlet.api.errors import innermost
+from swarmlet.registry.credentials import decode_stored
 from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
 
@@ -41,6 +42,7 @@ _ACCEPT = ", ".join(
     )
 )
 _CHALLENGE_WORD = re.compile(r"""([^\s,="]+)(?:\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+)))?""")
+_TOKEN = re.compile(r"[!-~]+")
 _CHUNK_BYTES = 1 << 16
 
 # A registry without a valid certificate was configured as such.
@@ -71,12 +73,15 @@ class Credentials:
     password: str = field(default="", repr=False)
     identity_token: str = field(default="", repr=False)
     """What `docker login` keeps in the place of a password where the registry gives one."""
+    registry_token: str = field(default="", repr=False)
+    """A bearer token for the registry itself: no token service is needed."""
 
     @classmethod
     def from_header(cls, auth: bytes) -> Credentials:
         """Of what X-Registry-Auth carries, which may be nothing."""
-        given = json.loads(base64.urlsafe_b64decode(auth)) if auth else {}
-        return cls(given.get("username", ""), given.get("password", ""), given.get("identitytoken", ""))
+        given = decode_stored(auth)
+        keys = ("username", "password", "identitytoken", "registrytoken")
+        return cls(*(str(given.get(key) or "") for key in keys))
 
     def basic(self) -> str:
         """The header with the password; empty without a user."""
@@ -194,6 +199,10 @@ class _Registry:
         """The header that satisfies it; empty where there is none to give."""
         given = self._credentials
         challenges = _challenges(challenge)
+        if given.registry_token and "bearer" in challenges:
+            if not _TOKEN.fullmatch(given.registry_token):
+                raise RegistryError(f"the token for {self._name} has characters that no token has")
+            return f"Bearer {given.registry_token}"
         asked = challenges.get("bearer", {})
         realm = asked.pop("realm", "")
         # No credentials in the clear where the registry itself is not.

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import structlog
+from docker import APIClient
 
 from swarmlet.api import networks, pb
 from swarmlet.api.background import first_of, to_the_end
@@ -79,7 +80,7 @@ class DockerRuntime(Containers):
 
     async def describe(self) -> pb.NodeDescription:
         """Raises EngineUnavailable."""
-        info = await self.engine.call("GET", "/info")
+        info = await self.engine.call(APIClient.info)
         self._info = info
         plugins = [
             plugin
@@ -126,7 +127,7 @@ class DockerRuntime(Containers):
         if container is not None and not container.ended.is_set():
             container.saw(await self.engine.inspect(container.id))
             if container.is_running:
-                await self.engine.call_unless_done("POST", f"/containers/{container.id}/stop")
+                await self.engine.call_unless_done(APIClient.stop, container.id)
         await self.remove(task_id)
         await self.networks.collect()
 
@@ -199,7 +200,7 @@ class DockerController(Controller):
             if address := self._runtime.networks.address_to_hide(self._task):
                 hosts_file = await self._runtime.hosts_file(container)
                 await meanwhile.enter_async_context(hidden(address, hosts_file))
-            await self._runtime.engine.call_long("POST", f"/containers/{container.id}/start")
+            await self._runtime.engine.call_long(APIClient.start, container.id)
 
     async def wait(self) -> None:
         await self._until_ended(await self._known())
@@ -338,7 +339,7 @@ class DockerController(Controller):
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
         try:
-            made = await self._runtime.engine.call_long("POST", "/containers/create", config, name=name)
+            made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
         except EngineUnavailable:
             self._runtime.unsure(self._task.id)
             raise
@@ -402,7 +403,7 @@ class DockerController(Controller):
         """False if the container no longer runs."""
         with _engine_errors(TaskFailed):
             try:
-                await self._runtime.engine.call("POST", f"/containers/{container.id}/kill", signal=signal)
+                await self._runtime.engine.call(APIClient.kill, container.id, signal)
             except EngineRefused as error:
                 if error.status not in (404, 409):
                     raise

@@ -1,22 +1,22 @@
-"""Connects to a Docker Engine, agrees on an API version, and explains why an engine cannot be used.
+"""The event loop's client of a Docker Engine: API versions, lasting streams, and errors for the user.
 
-Called by the docker runtime and the API for Docker's clients, and earlier by code that checks whether
-this host has an engine.
+Called by the docker runtime for events, logs and attachments, by the API for Docker's clients for what it
+passes through, and earlier by code that checks whether this host has an engine. All other requests go
+through the `docker` package: see `docker_engine`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import grp
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 import aiohttp
 from yarl import URL
 
-from swarmlet.api.addresses import split_address
 from swarmlet.api.errors import FailedPrecondition, Unavailable, innermost
 from swarmlet.runtime.engine_address import socket_path
 
@@ -28,6 +28,8 @@ API_VERSION_MAX: Final[Version] = (1, 51)
 """The newest version that this code supports; newer engines still support it, unless they say otherwise."""
 ASK_SECONDS_MAX: Final = 20.0
 """The timeout for asking the version: an engine that has just started is slow."""
+CONNECT_SECONDS_MAX: Final = 5.0
+HEADER_BYTES_MAX: Final = 64 * 1024
 _REFUSAL_LENGTH_MAX = 300
 
 
@@ -52,30 +54,96 @@ class EngineRefused(FailedPrecondition):
         self.status = status
 
 
-def connector_to(url: str) -> aiohttp.BaseConnector:
-    """Makes a connector that opens a new connection for each request.
-
-    So the engine cannot close an idle connection just when a request uses it, and it notices when a request
-    is abandoned.
-    """
-    path = socket_path(url)
-    if path is None:
-        return aiohttp.TCPConnector(force_close=True, limit=0)
-    return aiohttp.UnixConnector(str(path), force_close=True, limit=0)
-
-
-def session_with(url: str) -> aiohttp.ClientSession:
-    """A session for requests to the engine by path. Raises EngineUnusable for an invalid address."""
+def origin_of(url: str) -> str:
+    """What the URLs of requests to the engine begin with. Raises EngineUnusable for an invalid address."""
     scheme, _, address = url.partition("://")
     if scheme == "unix":
-        return aiohttp.ClientSession("http://docker", connector=connector_to(url))
+        return "http://docker"
     try:
         server = URL(f"{scheme.replace('tcp', 'http')}://{address}").origin()
     except ValueError:
         server = URL()
     if server.scheme not in ("http", "https") or (scheme == "tcp" and server.explicit_port is None):
         raise EngineUnusable(f"invalid engine address {url}: expected unix:///PATH or tcp://HOST:PORT")
-    return aiohttp.ClientSession(server, connector=connector_to(url))
+    return str(server)
+
+
+class Connection:
+    """Opens a new connection for each request. Methods raise EngineUnavailable.
+
+    So the engine cannot close an idle connection just when a request uses it, and it notices when a request
+    is abandoned.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._origin = origin_of(url)
+        self._path = socket_path(url)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(force_close=True, limit=0)
+            if self._path is None
+            else aiohttp.UnixConnector(str(self._path), force_close=True, limit=0),
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+        )
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        target: str,
+        *,
+        headers: Iterable[tuple[str, str]] = (),
+        data: Any = None,
+        seconds_max: float | None = None,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Yields any response, including errors. Without a limit it waits as long as the caller does."""
+        timeout = aiohttp.ClientTimeout(total=seconds_max, sock_connect=seconds_max or CONNECT_SECONDS_MAX)
+        url = URL(self._origin + target, encoded=True)
+        try:
+            response = await self._session.request(
+                method, url, headers=list(headers), data=data, timeout=timeout, allow_redirects=False
+            )
+        except (aiohttp.ClientError, OSError) as error:
+            raise unavailable(self.url, error, seconds_max or CONNECT_SECONDS_MAX) from error
+        async with response:
+            yield response
+
+    async def upgrade(
+        self, method: str, target: str, headers: Iterable[tuple[str, str]], body: bytes
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Sends a request after which the connection stops being HTTP. The caller reads the response.
+
+        An HTTP client cannot do it: it reads beyond the response's header and loses those bytes.
+        """
+        loop = asyncio.get_running_loop()
+        reader = _LastingReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        server = URL(self._origin)
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+                transport, _ = await (
+                    loop.create_connection(lambda: protocol, server.host or "", server.port or 0)
+                    if self._path is None
+                    else loop.create_unix_connection(lambda: protocol, str(self._path))
+                )
+        except OSError as error:
+            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+        lines = [
+            f"{method} {target} HTTP/1.1",
+            "Host: docker",
+            *(f"{name}: {value}" for name, value in headers),
+        ]
+        if method != "GET":
+            lines.append(f"Content-Length: {len(body)}")
+        transport.write("\r\n".join([*lines, "\r\n"]).encode("utf-8", "surrogateescape") + body)
+        return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+
+    async def close(self) -> None:
+        await self._session.close()
 
 
 class _LastingReader(asyncio.StreamReader):
@@ -88,21 +156,12 @@ class _LastingReader(asyncio.StreamReader):
         self.feed_eof()
 
 
-async def open_streams(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A connection for a request that stops being HTTP after the headers. Raises OSError.
-
-    An HTTP client cannot do it: it reads beyond the answer's header and loses those bytes.
-    """
-    scheme, _, where = url.partition("://")
-    loop = asyncio.get_running_loop()
-    reader = _LastingReader()
-    protocol = asyncio.StreamReaderProtocol(reader)
-    if scheme == "unix":
-        transport, _ = await loop.create_unix_connection(lambda: protocol, where)
-    else:
-        host, port = split_address(where.rstrip("/"))
-        transport, _ = await loop.create_connection(lambda: protocol, host, port)
-    return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+def message_of(body: bytes) -> str:
+    """The message in the engine's JSON for an error, or the whole text if it is not such JSON."""
+    try:
+        return str(json.loads(body)["message"])
+    except (ValueError, KeyError, TypeError):
+        return body.decode(errors="replace").strip()
 
 
 async def documents(answer: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
@@ -127,13 +186,15 @@ async def agreed_version(url: str) -> Version:
 
 async def spoken_versions(url: str) -> SpokenVersions:
     """The API versions that the engine supports. Raises EngineUnavailable."""
-    timeout = aiohttp.ClientTimeout(ASK_SECONDS_MAX)
+    connection = Connection(url)
     try:
         # Without a version in the path, since any may be refused.
-        async with session_with(url) as session, session.get("/version", timeout=timeout) as answer:
+        async with connection.request("GET", "/version", seconds_max=ASK_SECONDS_MAX) as answer:
             text = await answer.text(errors="replace")
     except (aiohttp.ClientError, OSError) as error:
         raise unavailable(url, error, ASK_SECONDS_MAX) from error
+    finally:
+        await connection.close()
     if answer.status != 200:
         words = " ".join((text or answer.reason or "").split())[:_REFUSAL_LENGTH_MAX]
         raise EngineUnavailable(f"the Docker Engine at {url} answers with an error: {words}")
@@ -154,16 +215,23 @@ async def spoken_versions(url: str) -> SpokenVersions:
 
 def unavailable(url: str, error: Exception, waited_seconds: float) -> EngineUnavailable:
     """The error for the user when a request got no answer."""
-    if isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
+    causes = list(_causes(error))
+    if any(isinstance(cause, PermissionError) for cause in causes):
         return EngineUnusable(
             f"the Docker Engine at {url} refuses this user: permission denied on its socket; "
             + _how_to_enter(url)
         )
-    if isinstance(error, TimeoutError):
+    if any(isinstance(cause, TimeoutError) for cause in causes):
         return EngineUnavailable(f"the Docker Engine at {url} did not answer within {waited_seconds:.0f} s")
     return EngineUnavailable(
         f"Cannot connect to the Docker daemon at {url}. Is the docker daemon running? ({innermost(error)})"
     )
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
 
 
 def _how_to_enter(url: str) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
+from docker import APIClient
 
 from swarmlet.api.background import Background
 from swarmlet.api.errors import SwarmletError
@@ -119,7 +120,7 @@ class Containers:
 
     async def _described(self) -> Mapping[str, Any]:
         if self._info is None:
-            self._info = await self.engine.call("GET", "/info")
+            self._info = await self.engine.call(APIClient.info)
         return self._info
 
     def container(self, task_id: str) -> Container | None:
@@ -142,7 +143,7 @@ class Containers:
                 self._unsure[task_id] = True
         container = self._containers.get(task_id)
         if container is not None and not container.gone.is_set():
-            await self.engine.call_unless_done("DELETE", f"/containers/{container.id}", force=1, v=1)
+            await self.engine.call_unless_done(APIClient.remove_container, container.id, force=True, v=True)
             container.vanished()
         await asyncio.to_thread(self.files.remove, task_id)
         self._containers.pop(task_id, None)
@@ -152,7 +153,7 @@ class Containers:
         container.may_run = False
         if not container.gone.is_set():
             # Without a grace period: the container was only just restarted, and the task's replacement waits.
-            await self.engine.call_unless_done("POST", f"/containers/{container.id}/stop", t=0)
+            await self.engine.call_unless_done(APIClient.stop, container.id, timeout=0)
 
     async def _find_unsure(self) -> None:
         """Adds containers that were created although the engine's answer was lost."""

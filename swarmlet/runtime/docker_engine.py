@@ -1,4 +1,4 @@
-"""The connection to one Docker Engine: calls, pulls, the stream of events, logs.
+"""One Docker Engine, for the event loop: calls of the `docker` package in threads, events, logs, attachments.
 
 Called by the docker runtime only. Knows containers and errors of the engine; knows nothing of tasks.
 """
@@ -6,27 +6,32 @@ Called by the docker runtime only. Knows containers and errors of the engine; kn
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec
+from urllib.parse import urlencode
 
 import aiohttp
 import structlog
-from yarl import URL
+from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
+from swarmlet.registry import credentials
 from swarmlet.runtime.base import LogRecord
+from swarmlet.runtime.docker_client import Client, pull_image
 from swarmlet.runtime.docker_connection import (
+    CONNECT_SECONDS_MAX,
+    Connection,
     EngineRefused,
+    EngineUnavailable,
     Version,
     agreed_version,
     documents,
-    open_streams,
-    session_with,
+    message_of,
     unavailable,
     written,
 )
@@ -34,25 +39,28 @@ from swarmlet.runtime.docker_logs import framed_records, terminal_records, whole
 from swarmlet.runtime.engine_address import engine_url
 
 CALLS_MAX: Final = 8
-"""How many run at once; the others wait."""
+"""How many run at once, each in a thread; the others wait."""
 LONG_CALLS_MAX: Final = 16
 PULLS_MAX: Final = 32
 CALL_SECONDS_MAX: Final = 120.0
 LONG_CALL_SECONDS_MAX: Final = 3600.0
 """The timeout for slow requests, and between two progress messages of a pull."""
-_CONNECT_SECONDS_MAX = 5.0
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
 _REASON_BYTES_MAX = 4096
 
 Json = Mapping[str, Any]
+P = ParamSpec("P")
+Method = Callable[Concatenate[APIClient, P], Any]
+"""Of the package's client, such as `APIClient.start`, or a function that takes the client."""
 _log = structlog.get_logger(__name__)
 
 
 class Engine:
     """One engine. `connected` (True, or False when it has gone) and `event` are called on the event loop.
 
-    Calls raise EngineUnavailable when the engine does not answer, and EngineRefused.
+    Calls raise EngineUnavailable when the engine does not answer, and EngineRefused. A call that is
+    cancelled closes its connection and frees its thread.
     """
 
     def __init__(
@@ -68,31 +76,31 @@ class Engine:
         self._labels = [f"{name}={value}" for name, value in labels.items()]
         self._event = event
         self._connected = connected
-        self._session = session_with(self.url)
+        self._streams = Connection(self.url)
         self._version: Version | None = None
-        self._calls = asyncio.Semaphore(CALLS_MAX)
-        self._long_calls = asyncio.Semaphore(LONG_CALLS_MAX)
-        self._pulls = asyncio.Semaphore(PULLS_MAX)
+        self._calls = ThreadPoolExecutor(CALLS_MAX, "engine")
+        self._long_calls = ThreadPoolExecutor(LONG_CALLS_MAX, "engine-long")
+        self._pulls = ThreadPoolExecutor(PULLS_MAX, "engine-pull")
+        self._clients: set[Client] = set()
+        """Of the calls that run or wait."""
+        self._is_closed = False
         self._reading_events: asyncio.Task[None] | None = None
         self._has_events = asyncio.Event()
 
-    async def call(self, method: str, path: str, body: Json | None = None, /, **parameters: str | int) -> Any:
-        """The engine's answer, parsed from JSON."""
-        async with self._calls, self._request(method, path, body, parameters, CALL_SECONDS_MAX) as answer:
-            return await answer.json(content_type=None)
+    async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+        """The method's result: `await engine.call(APIClient.kill, container_id, "SIGTERM")`."""
+        return await self._run(self._calls, CALL_SECONDS_MAX, lambda api: method(api, *args, **options))
 
-    async def call_long(
-        self, method: str, path: str, body: Json | None = None, /, **parameters: str | int
-    ) -> Any:
+    async def call_long(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Like `call`, for requests that may take minutes: no other call waits for them."""
-        seconds_max = LONG_CALL_SECONDS_MAX
-        async with self._long_calls, self._request(method, path, body, parameters, seconds_max) as answer:
-            return await answer.json(content_type=None)
+        return await self._run(
+            self._long_calls, LONG_CALL_SECONDS_MAX, lambda api: method(api, *args, **options)
+        )
 
-    async def call_unless_done(self, method: str, path: str, **parameters: str | int) -> None:
+    async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
         """Like `call_long`, but ignores that the object is gone, or that the same is already being done."""
         try:
-            await self.call_long(method, path, **parameters)
+            await self.call_long(method, *args, **options)
         except EngineRefused as error:
             if error.status not in (404, 409):
                 raise
@@ -108,23 +116,22 @@ class Engine:
         if self._reading_events is None:
             self._reading_events = asyncio.create_task(self._read_events())
         while not self._has_events.is_set():
-            await self.call("GET", "/version")  # raises if the engine cannot be reached
+            await self.call(APIClient.version)  # raises if the engine cannot be reached
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_events.wait(), 1.0)
 
     async def containers(self) -> list[Json]:
         """Every container with our labels, running or not, in the engine's short form."""
-        filters = json.dumps({"label": self._labels})
-        return list(await self.call("GET", "/containers/json", all=1, filters=filters))
+        return list(await self.call(APIClient.containers, all=True, filters={"label": self._labels}))
 
     async def inspect(self, container: str) -> Json | None:
         """None when there is no such container. Takes a name or an id."""
-        return await self.find(f"/containers/{container}/json")
+        return await self.find(APIClient.inspect_container, container)
 
-    async def find(self, path: str) -> Json | None:
-        """The engine's object at this path; None if there is none."""
+    async def find(self, inspect: Callable[[APIClient, str], Any], name: str) -> Json | None:
+        """The result of a method such as `APIClient.inspect_image`; None if there is no such object."""
         try:
-            found: Json = await self.call("GET", path)
+            found: Json = await self.call(inspect, name)
         except EngineRefused as error:
             if error.status != 404:
                 raise
@@ -133,17 +140,10 @@ class Engine:
 
     async def pull(self, image: str, auth: bytes) -> None:
         """Also raises EngineRefused with the registry's error."""
-        name, _, digest = image.partition("@")
-        at = name.rfind(":")
-        if not digest and at > name.rfind("/"):
-            name, digest = name[:at], name[at + 1 :]
-        parameters = {"fromImage": name, "tag": digest or "latest"}
-        headers = {"X-Registry-Auth": _auth_header(auth)}
-        pulling = self._request("POST", "/images/create", None, parameters, LONG_CALL_SECONDS_MAX, headers)
-        async with self._pulls, pulling as answer:
-            async for said in documents(answer):
-                if reason := (said.get("errorDetail") or {}).get("message") or said.get("error"):
-                    raise EngineRefused(answer.status, reason)
+        config = credentials.decode_stored(auth)
+        if auth and not config:
+            _log.warning("registry credentials of a service are malformed and not used")
+        await self._run(self._pulls, LONG_CALL_SECONDS_MAX, lambda api: pull_image(api, image, config))
 
     async def logs(
         self, container: str, options: pb.LogOptions, *, tty: bool
@@ -151,8 +151,7 @@ class Engine:
         """Lines with the engine's times. The log also ends, without an error, when the connection breaks."""
 
         async def read(asked: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
-            path = f"/containers/{container}/logs"
-            async with self._request("GET", path, None, _log_parameters(asked)) as answer:
+            async with self._stream(f"/containers/{container}/logs", _log_parameters(asked)) as answer:
                 records = terminal_records if tty else framed_records
                 try:
                     async for record in records(answer.content, with_details=asked.details):
@@ -166,17 +165,14 @@ class Engine:
 
     async def hijack(self, path: str, body: Json) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """A request whose connection then carries a container's own streams."""
-        payload = json.dumps(body).encode()
-        head = (
-            f"POST /v{written(await self.version())}{path} HTTP/1.1\r\nHost: docker\r\n"
-            "Connection: Upgrade\r\nUpgrade: tcp\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(payload)}\r\n\r\n"
+        target = f"/v{written(await self.version())}{path}"
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": "application/json"}
+        reader, writer = await self._streams.upgrade(
+            "POST", target, headers.items(), json.dumps(body).encode()
         )
         with ExitStack() as unless_taken:
+            unless_taken.callback(writer.close)
             try:
-                reader, writer = await open_streams(self.url)
-                unless_taken.callback(writer.close)
-                writer.write(head.encode() + payload)
                 answer = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
             except (OSError, EOFError, asyncio.LimitOverrunError) as error:
                 raise unavailable(self.url, error, CALL_SECONDS_MAX) from error
@@ -187,38 +183,59 @@ class Engine:
         return reader, writer
 
     async def close(self) -> None:
+        self._is_closed = True
+        for client in self._clients:
+            client.abort()
+        for threads in (self._calls, self._long_calls, self._pulls):
+            threads.shutdown(wait=False)
         await cancel(self._reading_events)
-        await self._session.close()
+        await self._streams.close()
+
+    async def _run(
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+    ) -> Any:
+        try:
+            return await self._run_once(threads, timeout_seconds, work)
+        except EngineRefused as error:
+            if error.status != 400 or "client version" not in str(error):
+                raise
+        # The engine was replaced by one with other API versions.
+        self._version = None
+        return await self._run_once(threads, timeout_seconds, work)
+
+    async def _run_once(
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+    ) -> Any:
+        client = Client(self.url, await self.version(), timeout_seconds)
+        if self._is_closed:
+            raise EngineUnavailable(f"the connection to the Docker Engine at {self.url} is closed")
+
+        def run() -> Any:
+            with client.operation() as api:
+                return work(api)
+
+        self._clients.add(client)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(threads, run)
+        finally:
+            self._clients.discard(client)
+            client.abort()
 
     @asynccontextmanager
-    async def _request(
-        self,
-        method: str,
-        path: str,
-        body: Json | None,
-        parameters: Mapping[str, str | int],
-        seconds_max: float | None = None,
-        headers: Mapping[str, str] | None = None,
+    async def _stream(
+        self, path: str, parameters: Mapping[str, str | int]
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Yields the answer to read; `seconds_max` is the longest pause in it."""
-        connect_seconds_max = seconds_max or _CONNECT_SECONDS_MAX
-        timeout = aiohttp.ClientTimeout(None, sock_connect=connect_seconds_max, sock_read=seconds_max)
+        """Yields a response that may last, and so must not take a thread."""
+        target = f"/v{written(await self.version())}{path}?{urlencode(parameters)}"
         try:
-            for has_asked_before in (False, True):
-                url = URL.build(path=f"/v{written(await self.version())}{path}", query=parameters)
-                async with self._session.request(
-                    method, url, json=body, headers=headers, timeout=timeout
-                ) as answer:
-                    if answer.status < 400:
-                        yield answer
-                        return
-                    words = _words(await answer.text(errors="replace")) or answer.reason or ""
-                    if has_asked_before or answer.status != 400 or "client version" not in words:
-                        raise EngineRefused(answer.status, words)
-                    # The engine was replaced by one with other API versions.
-                    self._version = None
+            async with self._streams.request("GET", target) as response:
+                if not response.ok:
+                    raise EngineRefused(
+                        response.status, message_of(await response.read()) or str(response.reason)
+                    )
+                yield response
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unavailable(self.url, error, connect_seconds_max) from error
+            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
 
     async def _read_events(self) -> None:
         loop = asyncio.get_running_loop()
@@ -227,7 +244,7 @@ class Engine:
         filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
         while True:
             try:
-                async with self._request("GET", "/events", None, {"filters": filters}) as answer:
+                async with self._stream("/events", {"filters": filters}) as answer:
                     pause_seconds = _RECONNECT_SECONDS
                     self._has_events.set()
                     # Called by the loop, so that an exception in them does not end the stream.
@@ -266,27 +283,6 @@ async def _refused(reader: asyncio.StreamReader, head: list[bytes]) -> str:
     length = min(int(lengths[0]), _REASON_BYTES_MAX) if lengths else _REASON_BYTES_MAX
     said = b""
     with suppress(OSError, EOFError, TimeoutError):
-        async with asyncio.timeout(_CONNECT_SECONDS_MAX):
+        async with asyncio.timeout(CONNECT_SECONDS_MAX):
             said = await (reader.readexactly(length) if lengths else reader.read(length))
-    return _words(said.decode(errors="replace")) or head[0].decode(errors="replace")
-
-
-def _words(said: str) -> str:
-    """The message in the engine's JSON, or the whole text if it is not such JSON."""
-    try:
-        return str(json.loads(said)["message"])
-    except (ValueError, KeyError, TypeError):
-        return said.strip()
-
-
-def _auth_header(auth: bytes) -> str:
-    """The value of X-Registry-Auth for credentials in JSON, or in base64 as in the header itself."""
-    try:
-        text = auth if auth.lstrip().startswith(b"{") else base64.urlsafe_b64decode(auth + b"==")
-        config = json.loads(text or b"{}")
-    except ValueError:
-        config = None
-    if not isinstance(config, dict):
-        _log.warning("registry credentials of a service are malformed and not used")
-        config = {}
-    return base64.urlsafe_b64encode(json.dumps(config).encode()).decode()
+    return message_of(said) or head[0].decode(errors="replace")

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import structlog
+from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
@@ -35,15 +36,15 @@ class Attachment:
     def __init__(
         self,
         engine: Engine,
-        path: str,
+        target_id: str,
         streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
         container: Container,
         *,
         tty: bool,
     ) -> None:
-        """`path` is that of the container or command in the engine's API."""
+        """`target_id` is the engine's id of the container or command."""
         self._engine = engine
-        self._path = path
+        self._id = target_id
         self._container = container
         self._reader, self._writer = streams
         # Input does not go through the stream: a failed write would close it and drop output that is unread.
@@ -76,10 +77,13 @@ class Attachment:
 
     async def resize(self, size: pb.TerminalSize) -> None:
         try:
-            await self._engine.call("POST", f"{self._path}/resize", h=size.rows, w=size.columns)
+            await self._resize(size.rows, size.columns)
         except EngineRefused as error:
             # Too early, and the next change of size will do; or too late to matter.
             log.debug("a terminal was not resized", error=str(error))
+
+    async def _resize(self, rows: int, columns: int) -> None:
+        await self._engine.call(APIClient.resize, self._id, rows, columns)
 
     async def exit_code(self) -> int:
         await self._container.ended.wait()
@@ -107,21 +111,24 @@ class Command(Attachment):
         if state["Running"] and state["Pid"]:
             await asyncio.to_thread(_kill, int(state["Pid"]), self._container.id)
 
+    async def _resize(self, rows: int, columns: int) -> None:
+        await self._engine.call(APIClient.exec_resize, self._id, rows, columns)
+
     async def _inspect(self) -> Json:
-        found: Json = await self._engine.call("GET", f"{self._path}/json")
+        found: Json = await self._engine.call(APIClient.exec_inspect, self._id)
         return found
 
 
 async def begin_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> None:
     """Starts a command that runs without a connection."""
-    path = await _create(engine, container, spec)
-    await engine.call("POST", f"{path}/start", {"Detach": True, "Tty": spec.tty})
+    exec_id = await _create(engine, container, spec)
+    await engine.call(APIClient.exec_start, exec_id, detach=True, tty=spec.tty)
 
 
 async def run_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> Command:
-    path = await _create(engine, container, spec)
-    streams = await engine.hijack(f"{path}/start", {"Detach": False, "Tty": spec.tty})
-    command = Command(engine, path, streams, container, tty=spec.tty)
+    exec_id = await _create(engine, container, spec)
+    streams = await engine.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": spec.tty})
+    command = Command(engine, exec_id, streams, container, tty=spec.tty)
     try:
         if spec.tty and spec.HasField("size"):
             await command.resize(spec.size)
@@ -134,24 +141,23 @@ async def run_command(engine: Engine, container: Container, spec: pb.ExecSpec) -
 async def attach(engine: Engine, container: Container, *, tty: bool, stdin: bool) -> Attachment:
     path = f"/containers/{container.id}"
     streams = await engine.hijack(f"{path}/attach?stream=1&stdout=1&stderr=1&stdin={int(stdin)}", {})
-    return Attachment(engine, path, streams, container, tty=tty)
+    return Attachment(engine, container.id, streams, container, tty=tty)
 
 
 async def _create(engine: Engine, container: Container, spec: pb.ExecSpec) -> str:
-    """Creates the command without starting it; returns its path in the engine's API."""
-    config = {
-        "AttachStdin": spec.stdin,
-        "AttachStdout": True,
-        "AttachStderr": True,
-        "Tty": spec.tty,
-        "Privileged": spec.privileged,
-        "Env": list(spec.env),
-        "User": spec.user,
-        "WorkingDir": spec.dir,
-        "Cmd": list(spec.command),
-    }
-    created = await engine.call("POST", f"/containers/{container.id}/exec", config)
-    return f"/exec/{created['Id']}"
+    """Creates the command without starting it; returns its id."""
+    created = await engine.call(
+        APIClient.exec_create,
+        container.id,
+        list(spec.command),
+        stdin=spec.stdin,
+        tty=spec.tty,
+        privileged=spec.privileged,
+        user=spec.user,
+        environment=list(spec.env),
+        workdir=spec.dir,
+    )
+    return str(created["Id"])
 
 
 def _kill(pid: int, container_id: str) -> None:

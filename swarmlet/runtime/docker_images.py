@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import structlog
+from docker import APIClient
 
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker_connection import EngineRefused
@@ -47,8 +48,7 @@ class Images:
         Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
         """
         asked = _now()
-        here = f"/images/{image}/json"
-        is_here = await self._engine.find(here) is not None
+        is_here = await self._engine.find(APIClient.inspect_image, image) is not None
         if is_here and ("@" in image or _ID.fullmatch(image)):
             return
         pulls = self._pulls.setdefault((image, auth), _Pulls())
@@ -57,7 +57,7 @@ class Images:
         await self._pull_once(image, auth, pulls, asked, progress)
         if not pulls.reason:
             return
-        if await self._engine.find(here) is None:
+        if await self._engine.find(APIClient.inspect_image, image) is None:
             raise TaskRejected(f"No such image: {image} ({pulls.reason})")
         _log.warning("cannot pull an image, using the engine's local copy", image=image, reason=pulls.reason)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import structlog
+from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.runtime.docker_connection import EngineRefused
@@ -43,7 +44,7 @@ def confinement_of(info: Mapping[str, Any]) -> Confinement:
 async def managed_plugins(engine: Engine) -> list[Mapping[str, Any]]:
     """Plugins from `docker plugin install`, which the engine's description leaves out."""
     try:
-        return list(await engine.call("GET", "/plugins"))
+        return list(await engine.call(APIClient.plugins))
     except EngineRefused as error:
         # Not every engine with Docker's API has this list.
         _log.debug("the engine does not list its plugins", reason=str(error))

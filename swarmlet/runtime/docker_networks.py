@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import structlog
+from docker import APIClient
 
 from swarmlet.api import networks, pb
 from swarmlet.runtime.base import TaskRejected
@@ -155,8 +155,16 @@ class EngineNetworks:
         connected = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
         for endpoint in endpoints:
             if endpoint.network not in connected:
-                joining = {"Container": container, "EndpointConfig": endpoint.settings}
-                await self._engine.call("POST", f"/networks/{endpoint.network}/connect", joining)
+                addresses = endpoint.settings.get("IPAMConfig", {})
+                await self._engine.call(
+                    APIClient.connect_container_to_network,
+                    container,
+                    endpoint.network,
+                    ipv4_address=addresses.get("IPv4Address"),
+                    ipv6_address=addresses.get("IPv6Address"),
+                    aliases=endpoint.settings.get("Aliases"),
+                    driver_opt=endpoint.settings.get("DriverOpts"),
+                )
 
     async def host_address(self, container: str) -> str:
         """The address at which this host reaches a container that is only on overlays, or ""."""
@@ -164,7 +172,7 @@ class EngineNetworks:
         return str(entry.get("IPv4Address", "")).partition("/")[0]
 
     async def _containers_on(self, name: str) -> Json:
-        found = await self._engine.find(f"/networks/{name}") or {}
+        found = await self._engine.find(APIClient.inspect_network, name) or {}
         return found.get("Containers") or {}
 
     async def _endpoint(self, task: pb.Task, attachment: pb.NetworkAttachment) -> NetworkEndpoint:
@@ -203,18 +211,18 @@ class EngineNetworks:
         return found[0] if found else None
 
     async def _labelled(self, label: str) -> list[Json]:
-        filters = json.dumps({"label": [label, f"{OWNER_LABEL}={self._owner}"]})
-        return list(await self._engine.call("GET", "/networks", filters=filters))
+        filters = {"label": [label, f"{OWNER_LABEL}={self._owner}"]}
+        return list(await self._engine.call(APIClient.networks, filters=filters))
 
     async def _create(self, network: pb.Network) -> str:
         name = network.spec.name
-        taken = await self._engine.call("GET", "/networks", filters=json.dumps({"name": [name]}))
+        taken = await self._engine.call(APIClient.networks, names=[name])
         if any(each["Name"] == name for each in taken):
             name = f"{name}-{network.id[:_SHORT_ID]}"
         labels = {**network.spec.labels, NETWORK_LABEL: network.id, OWNER_LABEL: self._owner}
-        config = {"Name": name, "Labels": labels, **_config(self.offered.get(network.id, network))}
+        config = _config(self.offered.get(network.id, network))
         try:
-            await self._engine.call("POST", "/networks/create", config)
+            await self._engine.call(APIClient.create_network, name, labels=labels, **config)
         except EngineRefused as error:
             if "overlaps" not in str(error):
                 raise
@@ -223,7 +231,7 @@ class EngineNetworks:
             for network_id in await self._made():
                 if network_id != network.id:
                     await self._remove(network_id)
-            await self._engine.call("POST", "/networks/create", config)
+            await self._engine.call(APIClient.create_network, name, labels=labels, **config)
         _log.info("network made", network=name)
         return name
 
@@ -237,7 +245,7 @@ class EngineNetworks:
         if found is None:
             return True
         try:
-            await self._engine.call("DELETE", f"/networks/{found['Name']}")
+            await self._engine.call(APIClient.remove_network, found["Name"])
         except EngineRefused as error:
             # A user's container is on it, or it is already gone.
             _log.info("network not removed", network=found["Name"], reason=str(error))
@@ -250,7 +258,7 @@ def _attachments(task: pb.Task) -> list[pb.NetworkAttachment]:
 
 
 def _config(network: pb.Network) -> Json:
-    """For the engine's `POST /networks/create`."""
+    """Arguments of `APIClient.create_network`."""
     spec = network.spec
     configs, newer = _configs(network, 4), _configs(network, 6)
     ranges = [config.ip_range for config in configs]
@@ -270,11 +278,11 @@ def _config(network: pb.Network) -> Json:
     else:
         driver, options = networks.ENGINE_DRIVER, {networks.ENGINE_NETWORK_OPTION: network.id}
         ipam_driver = networks.DEFAULT_IPAM
-    config: Json = {"Driver": driver, "Options": options, "Internal": spec.internal_only}
+    config: Json = {"driver": driver, "options": options, "internal": spec.internal_only}
     if _has_ipv6(network):
-        config["EnableIPv6"] = True
+        config["enable_ipv6"] = True
     if pools:
-        config["IPAM"] = {"Driver": ipam_driver, "Config": pools}
+        config["ipam"] = {"Driver": ipam_driver, "Config": pools}
     return config
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from collections.abc import Mapping, Sequence
+from typing import Any
+
+from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import Usage
@@ -18,8 +20,7 @@ _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 
 async def container_usage(engine: Engine, container_id: str) -> Usage:
     """Counted like Docker's own command: memory without file cache that can be dropped."""
-    parameters = {"stream": 0, "one-shot": 1}
-    stats = await engine.call("GET", f"/containers/{container_id}/stats", **parameters)
+    stats = await engine.call(APIClient.stats, container_id, stream=False, one_shot=True)
     memory = stats.get("memory_stats") or {}
     details = memory.get("stats") or {}
     cache = details.get("total_inactive_file", details.get("inactive_file", 0))
@@ -44,7 +45,7 @@ async def container_usage(engine: Engine, container_id: str) -> Usage:
 
 async def disk_usage(engine: Engine) -> list[pb.DiskUsageKind]:
     """As `docker system df` shows it. Docker Engine 20.10 does this for one caller at a time."""
-    usage = await engine.call_long("GET", "/system/df")
+    usage = await engine.call_long(APIClient.df)
     images = usage.get("Images") or ()
     shared = usage.get("LayersSize") or 0
     unique = sum(i["Size"] - max(i["SharedSize"], 0) for i in images if i["Containers"] > 0)
@@ -143,27 +144,27 @@ async def prune(engine: Engine, options: pb.PruneOptions) -> pb.NodePruned:
     if options.volumes:
         await _prune_volumes(engine, options, pruned)
     dangling = ["false" if options.all_images else "true"]
-    filters = json.dumps({"dangling": dangling, **by_label, **by_age})
-    images = await engine.call_long("POST", "/images/prune", filters=filters)
+    filters: Any = {"dangling": dangling, **by_label, **by_age}
+    images = await engine.call_long(APIClient.prune_images, filters)
     for image in images.get("ImagesDeleted") or ():
         pruned.images.extend(f"{what.lower()}: {name}" for what, name in image.items())
     # What was cached while images were built has no labels, and its age is given as a duration.
-    age = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
-    builds = {} if by_label else await engine.call_long("POST", "/build/prune", filters=json.dumps(age))
+    age: Any = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
+    builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
     pruned.reclaimed_bytes += sum(int(answer.get("SpaceReclaimed") or 0) for answer in (images, builds))
     return pruned
 
 
 async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
     """One by one: with two `label!` filters, the engine's own prune spares only containers that have both."""
-    stopped = json.dumps({"status": ["created", "exited", "dead"]})
-    for container in await engine.call_long("GET", "/containers/json", all=1, size=1, filters=stopped):
+    stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
+    for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
         labels = container.get("Labels") or {}
         is_young = options.HasField("until") and container["Created"] > options.until.seconds
         if TASK_ID_LABEL in labels or is_young or not _is_meant(labels, options):
             continue
         try:
-            await engine.call_long("DELETE", f"/containers/{container['Id']}")
+            await engine.call_long(APIClient.remove_container, container["Id"])
         except EngineRefused as error:
             # It runs again, or is already being removed.
             if error.status not in (404, 409):
@@ -183,10 +184,10 @@ def _is_meant(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:
 
 async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
     """Only anonymous ones: engines before 23.0 would also prune named ones, with the data of services."""
-    for volume in (await engine.call_long("GET", "/system/df")).get("Volumes") or ():
+    for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and _ANONYMOUS.fullmatch(volume["Name"])
         if is_unused and _is_meant(volume.get("Labels") or {}, options):
-            await engine.call_long("DELETE", f"/volumes/{volume['Name']}")
+            await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])
             pruned.reclaimed_bytes += max(0, usage.get("Size", 0))

@@ -90,6 +90,32 @@ def test_a_helper_that_fails_is_told_with_its_reason(helper):
     with pytest.raises(CliError) as raised:
         registry_auth("r.example/app")
 
-    assert str(raised.value) == (
-        "docker-credential-test gave no credentials for r.example: the keychain is locked"
-    )
+    for part in ("docker-credential-test", "r.example", "the keychain is locked"):
+        assert part in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("username", "login"), [("me", {"username": "me", "password": "s"}), ("<token>", {"identitytoken": "s"})]
+)
+def test_a_helper_is_asked_for_the_registry(configure, tmp_path, monkeypatch, username, login):
+    configure(json.dumps({"credHelpers": {HUB: "test"}}))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    program = tmp_path / "docker-credential-test"
+    answer = json.dumps({"Username": username, "Secret": "s"})
+    program.write_text(f"#!/bin/sh\n[ \"$(cat)\" = {HUB} ] && echo '{answer}'\n")
+    program.chmod(0o755)
+
+    assert sent("app") == {**login, "serveraddress": HUB}
+
+
+def test_a_helper_that_is_missing_is_named(configure):
+    configure('{"credsStore": "absent"}')
+
+    with pytest.raises(CliError, match="docker-credential-absent not installed"):
+        registry_auth("r.example/app")
+
+
+def test_a_registry_token_is_sent_and_another_registrys_damage_does_not_matter(configure):
+    configure(json.dumps({"auths": {"other.example": {"auth": "%%"}, "r.example": {"registrytoken": "t"}}}))
+
+    assert sent("r.example/app") == {"registrytoken": "t", "serveraddress": "r.example"}

@@ -145,8 +145,7 @@ async def test_last_words_arrive_from_a_program_that_left_its_input_unread(tmp_p
         listener.bind(str(path))
         listener.listen()
         engine = Engine(f"unix://{path}")
-        reader, writer = await engine.connect()
-        writer.write(b"x" * 100_000)
+        reader, writer = await engine.upgrade("POST", "/exec/e1/start", (), b"x" * 100_000)
         answering, _ = listener.accept()
         with answering:
             answering.recv(1)

@@ -34,7 +34,7 @@ class Requests(http.server.BaseHTTPRequestHandler):
     server: Engine
 
     def do_GET(self) -> None:
-        self.answer(b"OK")
+        self.answer(b'{"ApiVersion": "1.41"}')
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -84,8 +84,8 @@ def test_an_engine_gets_every_image_once(engine: Engine, tmp_path: Path) -> None
 
     assert errors == []
     assert [target for target, _ in engine.taken] == [
-        "/images/create?fromSrc=-&repo=registry%3A5000%2Fweb&tag=2",
-        "/images/load?quiet=1",
+        "/v1.41/images/create?repo=registry%3A5000%2Fweb&tag=2&fromSrc=-",
+        "/v1.41/images/load?quiet=True",
     ]
     assert engine.taken[0][1] == (tmp_path / "fs.tar").read_bytes()
 
@@ -95,7 +95,7 @@ def test_an_image_without_a_tag_is_the_latest(engine: Engine, tmp_path: Path) ->
 
     engines.load_missing(engine.path, tmp_path / "images", tmp_path)
 
-    assert engine.taken[0][0].endswith("repo=localhost%3A5000%2Fweb&tag=latest")
+    assert engine.taken[0][0].endswith("repo=localhost%3A5000%2Fweb&tag=latest&fromSrc=-")
 
 
 def test_what_the_engine_refuses_is_told_and_keeps_nothing_else_back(engine: Engine, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_an_engine_that_is_off_is_told_and_gets_the_image_later(tmp_path: Path) 
 
     assert len(engines.load_missing(tmp_path / "engine.sock", tmp_path / "images", tmp_path)) == 1
     with Engine(tmp_path / "engine.sock") as server:
-        threading.Thread(target=server.handle_request).start()
+        threading.Thread(target=lambda: [server.handle_request() for _ in ("version", "image")]).start()
         assert engines.load_missing(server.path, tmp_path / "images", tmp_path) == []
 
 

@@ -193,6 +193,35 @@ async def test_pulls_keep_no_call_waiting(engine: MockEngine, runtime: DockerRun
     await asyncio.gather(*pulls, return_exceptions=True)
 
 
+async def test_pull_that_is_cancelled_ends_for_the_engine_too(
+    engine: MockEngine, runtime: DockerRuntime
+) -> None:
+    begun, gone = threading.Event(), threading.Event()
+
+    def pull(request: Request) -> None:
+        begun.set()
+        if not request.connection.recv(1):
+            gone.set()
+
+    engine.answers["POST /images/create"] = pull
+    pulling = asyncio.create_task(runtime.engine.pull("registry/large:1", b""))
+    assert await asyncio.to_thread(begun.wait, 20)
+
+    pulling.cancel()
+
+    assert await asyncio.to_thread(gone.wait, 20)
+
+
+async def test_docker_configuration_of_the_daemons_user_does_not_matter(
+    engine: MockEngine, runtime: DockerRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "config.json").write_text('{"auths": {"registry": {"auth": ""}}}')
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+
+    assert (await runtime.describe()).engine.engine_version == "20.10.24"
+
+
 async def test_engine_that_dies_during_a_pull_is_told_as_that(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:

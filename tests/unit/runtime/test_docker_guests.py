@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -29,31 +28,39 @@ class FakeEngine:
     held: set[str] = field(default_factory=set)
     silent: bool = False
 
-    async def call(self, method: str, path: str, body: Any = None, filters: str = "{}") -> Any:
+    async def call(self, method: Any, *args: Any, **options: Any) -> Any:
         await asyncio.sleep(0)
         if self.silent:
             await asyncio.Event().wait()
-        name = path.removeprefix("/networks").removeprefix("/")
-        match method, name:
-            case "GET", "":
-                return self.networks(**json.loads(filters))
-            case "GET", _:
-                return self.made[name]
-            case "POST", "create":
-                self.made[body["Name"]] = {"Containers": {}, "EnableIPv6": False, **body}
-            case "DELETE", _ if name in self.held:
-                raise EngineRefused(403, "has active endpoints")
-            case "DELETE", _:
-                del self.made[name]
-        return None
+        return getattr(self, method.__name__)(*args, **options)
 
-    async def find(self, path: str) -> dict[str, Any] | None:
-        return await self.call("GET", path)  # type: ignore[no-any-return]
+    find = call
+
+    def inspect_network(self, name: str) -> dict[str, Any]:
+        return self.made[name]
+
+    def create_network(
+        self, name: str, labels: Any, ipam: Any = None, enable_ipv6: bool = False, **_: Any
+    ) -> None:
+        self.made[name] = {
+            "Name": name,
+            "Labels": labels,
+            "IPAM": ipam,
+            "EnableIPv6": enable_ipv6,
+            "Containers": {},
+        }
+
+    def remove_network(self, name: str) -> None:
+        if name in self.held:
+            raise EngineRefused(403, "has active endpoints")
+        del self.made[name]
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
         return self.containers.get(container)
 
-    def networks(self, name: list[str] | None = None, label: Sequence[str] = ()) -> list[dict[str, Any]]:
+    def networks(self, names: Sequence[str] = (), filters: Any = None) -> list[dict[str, Any]]:
+        label = (filters or {}).get("label", ())
+
         def has(labels: dict[str, str], wanted: str) -> bool:
             key, equals, value = wanted.partition("=")
             return key in labels and (not equals or labels[key] == value)
@@ -61,7 +68,7 @@ class FakeEngine:
         return [
             each
             for each in self.made.values()
-            if (not name or each["Name"] in name) and all(has(each["Labels"], wanted) for wanted in label)
+            if (not names or each["Name"] in names) and all(has(each["Labels"], wanted) for wanted in label)
         ]
 
     def range_of(self, name: str) -> str:

@@ -38,8 +38,8 @@ async def test_a_program_finds_no_ingress_address_under_its_hostname(
 
         await eventually(is_ready_for_the_program)
 
-    async def call(_method: str, path: str, **_parameters: Any) -> Any:
-        return {"DockerRootDir": str(tmp_path)} if path == "/info" else {}
+    async def call(method: Any, *_: Any) -> Any:
+        return {"DockerRootDir": str(tmp_path)} if method.__name__ == "info" else {}
 
     state = {"Status": "running", "Running": True, "Pid": 7, "ExitCode": 0}
     monkeypatch.setattr(runtime, "ready", AsyncMock())

@@ -1,0 +1,43 @@
+"""Credentials for a registry, in the form of Docker's header X-Registry-Auth, in which services keep them."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from typing import Any
+
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
+
+
+def encode(config: Mapping[str, Any]) -> bytes:
+    """Empty if `config`, whose keys are in lower case, contains no login."""
+    if not any(config.get(key) for key in ("username", "identitytoken", "registrytoken")):
+        return b""
+    return base64.urlsafe_b64encode(json.dumps(config).encode())
+
+
+def decode(header: bytes) -> dict[str, Any]:
+    """With keys in lower case, which is the same for Docker. Raises ValueError, without a text."""
+    # Some clients write the other alphabet, or leave out the padding.
+    encoded = header.strip().rstrip(b"=").translate(_URL_SAFE)
+    try:
+        return _parse(base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True))
+    except (ValueError, RecursionError):
+        # Without the reason, which may have a part of them.
+        raise ValueError from None
+
+
+def decode_stored(auth: bytes) -> dict[str, Any]:
+    """Of a service's spec, which may also have them as plain JSON. Empty if they are malformed."""
+    try:
+        return _parse(auth) if auth.lstrip().startswith(b"{") else decode(auth)
+    except (ValueError, RecursionError):
+        return {}
+
+
+def _parse(text: bytes) -> dict[str, Any]:
+    config = json.loads(text)
+    if not isinstance(config, dict):
+        raise ValueError  # noqa: TRY004 - as a damaged document is one
+    return {key.lower(): value for key, value in config.items()}
