@@ -4,6 +4,11 @@
 - name: Install the engine and Swarmlet
   hosts: managers:workers
   become: true
+  pre_tasks:
+    - name: Check the hosts before anything changes
+      ansible.builtin.include_role:
+        name: swarmlet
+        tasks_from: python
   roles:
     - docker
     - swarmlet

@@ -1,12 +1,12 @@
 #!/bin/sh
-# `sh offer.sh NAME`, on a machine: an empty package of this name is all that apt could fetch, and apt has
-# not heard of it yet.
+# `sh offer.sh NAME [CONFLICTS]`, on a machine: an empty package of this name is all that apt could fetch,
+# and apt has not heard of it yet.
 set -eu
 offered=/srv/packages
 
 mkdir -p "$offered/$1/DEBIAN"
 printf '%s\n' "Package: $1" 'Version: 1' 'Architecture: all' 'Maintainer: nobody' 'Description: nothing' \
-  >"$offered/$1/DEBIAN/control"
+  ${2:+"Conflicts: $2"} >"$offered/$1/DEBIAN/control"
 cd "$offered"
 dpkg-deb --build "$1" "$1.deb"
 {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -69,11 +70,28 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: lis
 
 
 @pytest.mark.root
-@pytest.mark.timeout(300)
-def test_a_host_without_lists_of_packages_is_given_them_also_in_a_dry_run() -> None:
+@pytest.mark.timeout(600)
+def test_only_a_host_without_an_engine_is_given_one_and_nothing_is_removed_for_it() -> None:
     with bare_site(["node1"]) as site:
-        for options in (["--check"], []):
-            site.machines.run("node1", "sh", "-s", "lab-engine", stdin=(HERE / "offer.sh").read_bytes())
-            site.play(str(HERE / "engine"), "--extra-vars", "docker_package=lab-engine", *options)
+        run = functools.partial(site.machines.run, "node1")
+        offer = functools.partial(run, "sh", "-s", "lab-engine", stdin=(HERE / "offer.sh").read_bytes())
+        play = functools.partial(site.play, str(HERE / "engine"), "--extra-vars", "docker_package=lab-engine")
 
-        assert site.machines.run("node1", "dpkg-query", "--show", "lab-engine").split() == ["lab-engine", "1"]
+        offer("docker.io")
+        play()
+        assert "lab-engine" not in run("dpkg-query", "--show")
+
+        run("mv", "/usr/sbin/dockerd", "/root")
+        with pytest.raises(AssertionError, match="remove is disabled"):
+            play()
+        assert run("dpkg-query", "--show", "--showformat=${Status}", "docker.io") == "install ok installed"
+
+        # Without lists of packages, which a dry run needs too.
+        for options in (["--check"], []):
+            offer()
+            play(*options)
+        assert run("dpkg-query", "--show", "lab-engine").split() == ["lab-engine", "1"]
+
+        run("sh", "-c", "printf '#!/bin/sh\\necho 3.10.12' >/root/python && chmod +x /root/python")
+        with pytest.raises(AssertionError, match=r"/root/python on node1 is 3\.10\.12[\s\S]* changed=0 "):
+            site.play("site", "--extra-vars", "swarmlet_python=/root/python")

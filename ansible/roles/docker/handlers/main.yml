@@ -6,4 +6,4 @@
     state: restarted
   throttle: 1
   # A dry run has not installed what it would restart.
-  when: not (ansible_check_mode and docker_installed is changed)
+  when: docker_program.rc == 0 or not ansible_check_mode

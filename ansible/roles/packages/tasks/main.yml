@@ -8,6 +8,8 @@
       ansible.builtin.package: &wanted
         name: "{{ packages_wanted }}"
         state: present
+        # apt would remove what conflicts with them, as containerd.io does with docker.io.
+        fail_on_autoremove: "{{ true if ansible_facts.pkg_mgr == 'apt' else omit }}"
       register: packages_installed
 
   rescue:

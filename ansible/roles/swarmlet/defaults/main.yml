@@ -6,6 +6,9 @@ swarmlet_version: ""
 # makes all that are needed.
 swarmlet_find_links: ""
 
+# The Python that runs Swarmlet on the hosts, 3.11 or newer: a name, as python3.12, or a path.
+swarmlet_python: python3
+
 # More flags for `swarmlet daemon`, one an item.
 swarmlet_daemon_flags: []
 

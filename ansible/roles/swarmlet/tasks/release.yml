@@ -1,5 +1,8 @@
 ---
 # Puts a release beside those that are there, without touching what runs; sets `swarmlet_release`.
+- name: Check the host's Python
+  ansible.builtin.include_tasks: python.yml
+
 - name: Build a release from the checkout
   ansible.builtin.include_tasks: wheel.yml
   when: swarmlet_version == ''
@@ -27,7 +30,7 @@
 
 - name: Make the release's environment
   ansible.builtin.command:
-    argv: [python3, -m, venv, "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}"]
+    argv: ["{{ swarmlet_python }}", -m, venv, "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}"]
     creates: "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}/bin/pip"
 
 - name: Install the release
