@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tests.ipvs.uml import MODULES
 
+_CACHE = Path("/var/cache/swarmlet/vm")
 _SIZE = "6G"
 _INCLUDED = (
     "dbus", "systemd-sysv", "udev", "kmod", "openssh-server",
@@ -22,39 +23,74 @@ _INCLUDED = (
 # Those that the roles install.
 _FETCHED = ("docker.io", "iproute2", "nftables", "python3-venv")
 
-_INSIDE = f"""
+_INSIDE = """
 set -eu
-export DEBIAN_FRONTEND=noninteractive
 # The kernel has no nftables for IP.
 update-alternatives --set iptables /usr/sbin/iptables-legacy
 update-alternatives --set ip6tables /usr/sbin/ip6tables-legacy
 apt-get clean
-apt-get install --yes --download-only {" ".join(_FETCHED)}
 systemctl enable systemd-networkd systemd-network-generator
 systemctl mask systemd-networkd-wait-online getty.target
 # Written by the first boot of each machine.
 : >/etc/machine-id
 rm -f /etc/hostname
 """
+_INSTALL = """
+set -eu
+python3 -m venv /opt/swarmlet
+/opt/swarmlet/bin/pip install --no-index --find-links /srv/wheels swarmlet
+"""
 
 
-def make(directory: Path, *, wheels: Path, key: Path) -> Path:
-    """Makes the disk in `directory` and returns its file. Who has the private half of `key` is root there."""
-    root, disk = directory / "root", directory / "disk"
+def make_bare(directory: Path, *, wheels: Path, key: Path) -> None:
+    """Makes the file `disk` in `directory`. Who has the private half of `key` is root there."""
+    root = directory / "root"
+    _bootstrap(root, _INCLUDED)
+    _run(directory, "chroot", str(root), "apt-get", "install", "--yes", "--download-only", *_FETCHED)
+    shutil.copytree(wheels, root / "srv/wheels")
+    _pack(root, key)
+
+
+def make_prepared(directory: Path, *, wheels: Path, key: Path) -> None:
+    """The same with an engine, and with the wheels installed in /opt/swarmlet as the docs say.
+
+    A virtual machine would take many minutes for that.
+    """
+    root = directory / "root"
+    _run(directory, "cp", "--archive", str(root_with_engine()), str(root))
+    shutil.copytree(wheels, root / "srv/wheels")
+    _run(directory, "chroot", str(root), "sh", "-c", _INSTALL)
+    _pack(root, key)
+
+
+def root_with_engine() -> Path:
+    """Made once, and kept for later runs."""
+    root = _CACHE / "with-engine"
+    if not root.exists():
+        unfinished = _CACHE / "unfinished"
+        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.mkdir(parents=True)
+        _bootstrap(unfinished, (*_INCLUDED, *_FETCHED))
+        unfinished.rename(root)
+    return root
+
+
+def _bootstrap(root: Path, packages: tuple[str, ...]) -> None:
     mirror, suite = _mirror()
-    include = f"--include={','.join(_INCLUDED)}"
-    _run(directory, "debootstrap", "--variant=minbase", include, suite, str(root), mirror)
+    include = f"--include={','.join(packages)}"
+    _run(root.parent, "debootstrap", "--variant=minbase", include, suite, str(root), mirror)
     (root / "etc/apt/apt.conf.d/90lean").write_text('APT::Install-Recommends "false";\n')
     (root / "etc/fstab").write_text("/dev/ubda / ext4 defaults 0 1\n")
-    _run(directory, "chroot", str(root), "sh", "-c", _INSIDE)
+    _run(root.parent, "chroot", str(root), "sh", "-c", _INSIDE)
     shutil.copytree(MODULES, root / "lib/modules", dirs_exist_ok=True)
-    shutil.copytree(wheels, root / "srv/wheels")
+
+
+def _pack(root: Path, key: Path) -> None:
     authorized = root / "root/.ssh/authorized_keys"
     authorized.parent.mkdir(mode=0o700, exist_ok=True)
     shutil.copy(key.with_suffix(".pub"), authorized)
-    _run(directory, "mkfs.ext4", "-q", "-d", str(root), str(disk), _SIZE)
+    _run(root.parent, "mkfs.ext4", "-q", "-d", str(root), str(root.with_name("disk")), _SIZE)
     shutil.rmtree(root)
-    return disk
 
 
 def _mirror() -> tuple[str, str]:

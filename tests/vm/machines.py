@@ -25,7 +25,7 @@ class VirtualMachines(Machines):
 
     def make_disk(self) -> None:
         """What each finds when it is switched on for the first time, `wheels` among it."""
-        image.make(self.directory, wheels=self.directory / "wheels", key=self.key)
+        image.make_bare(self.directory, wheels=self.directory / "wheels", key=self.key)
 
     def _start(self, name: str) -> None:
         here = self.directory / name
