@@ -21,7 +21,7 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.registry_auth import registry_auth
 from swarmlet.cli.requests import noun_of, warn
-from swarmlet.cli.stack_parts import Parts
+from swarmlet.stack.references import refer_by_id
 
 _VXLAN_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 """An option that Docker's swarm adds itself, with the ids that it has allocated."""
@@ -41,12 +41,12 @@ class Found:
 def recreate(client: Client, found: Found, *, with_registry_auth: bool) -> None:
     """Creates everything whose name does not exist yet. Then raises CliError for all that was refused."""
     _check_secrets(found, client.find(pb.Secret))
-    parts = Parts(client)
+    ids: dict[tuple[str, str], str] = {}
 
     def create(spec: pb.NetworkSpec | pb.ConfigSpec | pb.ServiceSpec) -> None:
         try:
             if isinstance(spec, pb.ServiceSpec):
-                parts.refer_by_id(spec)
+                refer_by_id(spec, ids)
                 if with_registry_auth:
                     container = spec.task_template.container_spec
                     container.pull_auth = registry_auth(container.image)
@@ -58,6 +58,9 @@ def recreate(client: Client, found: Found, *, with_registry_auth: bool) -> None:
 
     errors = failures_of(create, _missing(found.networks, client.find(pb.Network)))
     errors += failures_of(create, _missing(found.configs, client.find(pb.Config)))
+    for kind in (pb.Network, pb.Secret, pb.Config):
+        listed: Iterable[Any] = client.find(kind)
+        ids |= {(noun_of(kind), each.spec.name): each.id for each in listed}
     errors += failures_of(create, _missing(found.services, client.find(pb.Service)))
     fail_with(errors)
 

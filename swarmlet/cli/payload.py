@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.cli import pb
 from swarmlet.cli.command import BoolFlag, Group
 from swarmlet.cli.errors import CliError
@@ -152,6 +153,14 @@ def _add_update(group: Group, word: str) -> None:
         client = options.connect()
         answer = client.update(_kind(word), reference, edit)
         click.echo(reference)
+        updated = getattr(answer, word)
+        if data and updated.changed_outside_stack:
+            stack = updated.spec.labels.get(STACK_LABEL, "")
+            click.echo(
+                f"{word} {updated.spec.name} belongs to stack {stack}: put the new data into the stack's "
+                "file too. `swarmlet stack deploy` refuses other data, unless --force is given",
+                err=True,
+            )
         if data and not detach:
             _wait_for_users(client, answer.service_ids, wait_timeout, quiet=quiet)
 

@@ -93,20 +93,22 @@ def resolve_files(
     client: Client, secrets: Sequence[pb.SecretReference], configs: Sequence[pb.ConfigReference]
 ) -> None:
     """Adds the ids to the names, as a service's spec needs them. Raises CliError for an unknown name."""
+    secret_ids = _ids(client, pb.Secret, [secret.secret_name for secret in secrets])
     for secret in secrets:
-        secret.secret_id = id_of(client, pb.Secret, secret.secret_name)
+        secret.secret_id = secret_ids[secret.secret_name]
+    config_ids = _ids(client, pb.Config, [config.config_name for config in configs])
     for config in configs:
-        config.config_id = id_of(client, pb.Config, config.config_name)
+        config.config_id = config_ids[config.config_name]
 
 
-def id_of(client: Client, kind: type[pb.Network | pb.Secret | pb.Config], name: str) -> str:
-    """Raises CliError for a name that does not exist."""
-    # The filter also matches parts of names.
-    listed = client.find(kind, pb.Filter(key="name", values=[name]))
-    found = next((each.id for each in listed if each.spec.name == name), None)
-    if found is None:
-        raise CliError(f"{noun_of(kind)} not found: {name}")
-    return found
+def _ids(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]) -> dict[str, str]:
+    """By name. One request, because each has the leader look at all. Raises CliError for an unknown name."""
+    listed = client.find(kind) if names else ()
+    ids = {each.spec.name: each.id for each in listed}
+    for name in names:
+        if name not in ids:
+            raise CliError(f"{noun_of(kind)} not found: {name}")
+    return ids
 
 
 _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {

@@ -60,6 +60,7 @@ def stack() -> None:
 @stack.command("deploy", aliases=("up",), usage="[OPTIONS] STACK", completes=_complete, help=DEPLOY_HELP)
 @_FILES
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
+@BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the stack")
 @BoolFlag.option("--prune", help="Prune services that are no longer referenced")
 @quiet_flag
 @click.option(
@@ -75,7 +76,7 @@ def stack() -> None:
 @click.pass_obj
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
-    from swarmlet.cli.stack_deploy import RESOLUTIONS, Deployment
+    from swarmlet.cli.stack_deploy import RESOLUTIONS, deploy_stack
     from swarmlet.compose.convert import convert
     from swarmlet.compose.project import read
     from swarmlet.compose.validation import validate
@@ -97,7 +98,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         validate(project, wanted)
     finally:
         warn(project.warnings)
-    Deployment(options.connect(), wanted, given).run()
+    deploy_stack(options.connect(), wanted, given)
 
 
 @stack.command("config")

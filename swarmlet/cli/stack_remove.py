@@ -58,7 +58,7 @@ def remove_stacks(client: Client, stacks: Sequence[str], patience: Patience | No
                 err=True,
             )
             found = [network for network in found if network.id not in occupied]
-        if not remove_all(client, found):
+        if not _remove_all(client, found):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     fail_with(list(unclean.values()))
 
@@ -67,7 +67,7 @@ def _remove_all_but_networks(client: Client, stack: str, networks: Sequence[pb.N
     found = [client.find(kind, stack_filter(stack)) for kind in (pb.Service, pb.Secret, pb.Config)]
     if not (any(found) or networks or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
-    outcomes = [remove_all(client, objects) for objects in found]
+    outcomes = [_remove_all(client, objects) for objects in found]
     return all(outcomes)
 
 
@@ -80,7 +80,7 @@ def wait_for_former_tasks(
         _wait_for_end(client, former, patience, again="the command", quiet=quiet)
 
 
-def remove_all(client: Client, objects: Iterable[Any]) -> bool:
+def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
     """Removes the objects, and prints which could not be removed. Returns whether all were."""
     is_clean = True
     for found in sorted(objects, key=lambda found: str(found.spec.name)):

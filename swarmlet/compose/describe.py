@@ -47,7 +47,7 @@ def changed(before: Any, after: Any, present: Any) -> Any:
     if before == after:
         return present
     if isinstance(after, list) and isinstance(before, list) and isinstance(present, list):
-        return [_as_present(item, present) if item in before else item for item in after]
+        return _with_entries(before, after, present)
     if not (isinstance(after, dict) and isinstance(before, dict) and isinstance(present, dict)):
         return after
     found = dict(present)
@@ -57,6 +57,17 @@ def changed(before: Any, after: Any, present: Any) -> Any:
         elif before.get(key) != after[key]:
             found[key] = changed(before.get(key), after[key], present.get(key))
     return found
+
+
+def _with_entries(before: list[Any], after: list[Any], present: list[Any]) -> list[Any]:
+    """`after`, with its unchanged entries as `present` has them."""
+    known, whole = ({repr(item) for item in items} for items in (before, present))
+    # Lists of variables or ports are long, and their entries mostly need no search.
+    partial = known - whole
+    return [
+        _as_present(item, present) if isinstance(item, dict) and repr(item) in partial else item
+        for item in after
+    ]
 
 
 def _as_present(item: Any, present: Sequence[Any]) -> Any:

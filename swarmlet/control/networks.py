@@ -60,12 +60,7 @@ class Networks(Part):
             view = transaction.view
             if view.networks.get(network.id) is not None:
                 return
-            if view.networks.by_name(network.spec.name) is not None:
-                raise AlreadyExists(f"network with name {network.spec.name} already exists")
-            present = view.ingress_network() if network.spec.ingress else None
-            if present is not None:
-                raise AlreadyExists(f"ingress network ({present.id}) is already present")
-            _check_pools(view, network)
+            check_new_network(view, network)
             transaction.create(network)
 
         index = await self._commit(operation_id, create)
@@ -115,6 +110,16 @@ def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
             "service needs ingress network, but no ingress network is present: make one with "
             '"swarmlet network create --ingress --driver overlay ingress", or publish with mode=host'
         )
+
+
+def check_new_network(view: Tables, network: pb.Network) -> None:
+    """Raises AlreadyExists or InvalidArgument for a network that conflicts with an existing one."""
+    if view.networks.by_name(network.spec.name) is not None:
+        raise AlreadyExists(f"network with name {network.spec.name} already exists")
+    present = view.ingress_network() if network.spec.ingress else None
+    if present is not None:
+        raise AlreadyExists(f"ingress network ({present.id}) is already present")
+    _check_pools(view, network)
 
 
 def _check_pools(view: Tables, network: pb.Network) -> None:

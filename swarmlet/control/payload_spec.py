@@ -44,3 +44,11 @@ def validate_content(spec: pb.ConfigSpec | pb.SecretSpec) -> None:
         raise InvalidArgument(f"{word} data must be larger than 0 and less than {end} bytes")
     if spec.HasField("templating") and spec.templating.name != TEMPLATE_DRIVER:
         raise InvalidArgument(f"unrecognized template type '{spec.templating.name}': use {TEMPLATE_DRIVER}")
+
+
+def outside_stack(word: str, name: str, verb: str) -> str:
+    """Why a stack may not replace the data of a secret or config; `verb` is "changed" or "created"."""
+    return (
+        f"{word} {name} was {verb} outside the stack, and the stack has other data for it: give the stack "
+        f"the {word}'s present data, or overwrite it with `swarmlet stack deploy --force`"
+    )

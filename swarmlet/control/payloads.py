@@ -13,11 +13,12 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument
+from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument
 from swarmlet.api.ids import id_from
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
 from swarmlet.control.part import Part, in_turns
-from swarmlet.control.payload_spec import validate_content, validate_payload_spec
+from swarmlet.control.payload_spec import outside_stack, validate_content, validate_payload_spec
 from swarmlet.control.references import find_named
 from swarmlet.control.services import with_spec
 from swarmlet.store.tables import Table, Tables, kind_of
@@ -157,13 +158,20 @@ def _change(
 
     Data and a template driver that the request leaves out stay, but a driver without a name removes the
     present one; labels are always replaced. Raises Conflict when the request's version is not the present
-    one, and InvalidArgument.
+    one, FailedPrecondition when a stack would undo a change made outside it, and InvalidArgument.
     """
     if found.version.index != request.version or found.replaced_by:
         raise Conflict("update out of sequence")
     latest = deepcopy(found)
     _take_up(latest.spec, request.spec)
     validate_content(latest.spec)
+    has_new_data = latest.spec.data != found.spec.data
+    if request.from_stack:
+        if has_new_data and found.changed_outside_stack and not request.force:
+            raise FailedPrecondition(outside_stack(table.kind, found.spec.name, "changed"))
+        latest.changed_outside_stack = False
+    elif has_new_data and STACK_LABEL in found.spec.labels:
+        latest.changed_outside_stack = True
     if (latest.spec.data, latest.spec.templating) != (found.spec.data, found.spec.templating):
         # Both are written at once, and each may be nearly as large as a transaction.
         transaction.bytes_max = 2 * TRANSACTION_BYTES_MAX

@@ -105,7 +105,7 @@ class Services(Part):
             elif is_rollback:
                 changed = self._rolled_back(view, current)
             else:
-                changed = with_spec(current, _asked_spec(view, current, request.spec))
+                changed = with_spec(current, updated_spec(view, current, request.spec))
             if changed == current:
                 return
             if is_job(changed.spec.mode) and changed.spec != current.spec:
@@ -163,7 +163,7 @@ class Services(Part):
         return changed
 
 
-def _asked_spec(view: Tables, current: pb.Service, asked: pb.ServiceSpec) -> pb.ServiceSpec:
+def updated_spec(view: Tables, current: pb.Service, asked: pb.ServiceSpec) -> pb.ServiceSpec:
     """The valid spec that an update asks for, completed by what the user never sees or may leave out.
 
     Raises InvalidArgument, and FailedPrecondition for what an update may not change.

@@ -6,7 +6,6 @@ done.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -26,10 +25,10 @@ from swarmlet.control.doors import Node, ask, pin_image
 from swarmlet.control.interface import ControlInterface
 from swarmlet.dashboard import stacks
 from swarmlet.dashboard.asked import PARTS, access_of, body_of, control_of, number_in, text_in
+from swarmlet.dashboard.dependencies import until_ended
+from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
 
-ENDING_SECONDS_MAX: Final = 30.0
-"""How long the removal of a stack's networks waits for its tasks."""
 _ATTEMPTS: Final = 5
 """How often a change is tried while it conflicts with others."""
 _HIDDEN: Final = "…"
@@ -48,6 +47,7 @@ class Asked:
     control: ControlInterface
     """Control, limited to the user's permissions."""
     body: dict[str, Any]
+    worker: Worker
 
 
 Action = Callable[[Asked], Awaitable[Warnings]]
@@ -58,8 +58,8 @@ async def act(request: web.Request) -> web.Response:
 
     It is done to the end even if the page is closed meanwhile.
     """
-    body = await body_of(request)
     access, control = await access_of(request), await control_of(request)
+    body, parts = await body_of(request), request.app[PARTS]
     name = text_in(body, "do")
     action = ACTIONS.get(name)
     if action is None:
@@ -73,12 +73,12 @@ async def act(request: web.Request) -> web.Response:
         try:
             # Some actions begin with a registry, which control does not see.
             require_operator(access)
-            warnings.extend(await action(Asked(request.app[PARTS].node, control, body)))
+            warnings.extend(await action(Asked(parts.node, control, body, parts.worker)))
         except SwarmletError as error:
             said.info("the dashboard's change was refused", reason=error.message)
             raise
 
-    await request.app[PARTS].at_work.see_through(carry_out())
+    await parts.at_work.see_through(carry_out())
     return web.json_response({"warnings": warnings})
 
 
@@ -151,7 +151,8 @@ async def _update(asked: Asked) -> Warnings:
         if image:
             pinned = PinnedImage(template.container_spec.image, tuple(template.placement.platforms))
             pinned.put_into(spec.task_template)
-        kept = [each for each in container.env if each.partition("=")[0] not in {*changed, *removed}]
+        replaced = {*changed, *removed}
+        kept = [each for each in container.env if each.partition("=")[0] not in replaced]
         added = [f"{name}={value}" for name, value in changed.items()]
         if changed or removed:
             del container.env[:]
@@ -203,7 +204,7 @@ def _removing(kind: str) -> Action:
 
 
 async def _remove_stack(asked: Asked) -> Warnings:
-    """All but the networks that tasks are still on after ENDING_SECONDS_MAX."""
+    """All but the networks that tasks are still on when `until_ended` gives up."""
     stack, control = text_in(asked.body, "id"), asked.control
     filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
     found = {
@@ -215,7 +216,7 @@ async def _remove_stack(asked: Asked) -> Warnings:
     warnings = []
     for kind, objects in found.items():
         if kind == "network" and objects and found["service"]:
-            await _until_ended(control, [service.id for service in found["service"]])
+            await until_ended(control, [service.id for service in found["service"]])
         for each in objects:
             try:
                 await ask(control, f"remove_{kind}", **{f"{kind}_id": each.id})
@@ -224,35 +225,8 @@ async def _remove_stack(asked: Asked) -> Warnings:
     return warnings
 
 
-async def _until_ended(control: ControlInterface, service_ids: list[str]) -> None:
-    """Returns when no task of the removed services is left, or after ENDING_SECONDS_MAX."""
-    tasks: set[str] = set()
-    request = pb.WatchRequest(kinds=["task"], service_ids=service_ids)
-    with contextlib.suppress(TimeoutError, SwarmletError):
-        async with (
-            asyncio.timeout(ENDING_SECONDS_MAX),
-            contextlib.aclosing(control.watch(request)) as responses,
-        ):
-            async for response in responses:
-                if response.snapshot:
-                    tasks.clear()
-                for event in response.events:
-                    is_gone = event.kind == pb.CHANGE_KIND_DELETE
-                    (tasks.discard if is_gone else tasks.add)(event.object.task.id)
-                if not tasks:
-                    return
-
-
 async def _deploy_stack(asked: Asked) -> Warnings:
-    """`file` is what `base` was changed to, which `stacks.file` had given out."""
-    return await stacks.apply(await stacks.plan_of(asked.body, asked.control), asked.node, asked.control)
-
-
-async def plan(request: web.Request) -> web.Response:
-    """The changes that "stack deploy" would make, and the difference between the two files."""
-    body, control = await body_of(request), await control_of(request)
-    found = await stacks.plan_of(body, control)
-    return web.json_response({"changes": found.said(), "difference": stacks.differences(body)})
+    return await stacks.deploy(asked.body, asked.node, asked.control, asked.worker)
 
 
 ACTIONS: Final[Mapping[str, Action]] = {

@@ -38,7 +38,7 @@ def make_application(
             web.post("/api/login", _login),
             web.post("/api/logout", _logout),
             web.post("/api/act", actions.act),
-            web.post("/api/plan", actions.plan),
+            web.post("/api/plan", stacks.preview),
             web.get("/api/stack/{name}", stacks.file),
             web.get("/api/who", details.who),
             web.get("/api/here", _here),
@@ -80,6 +80,7 @@ async def _end(application: web.Application) -> None:
         await socket.close(code=WSCloseCode.GOING_AWAY)
     await application[PARTS].feed.stop()
     await application[PARTS].uses.stop()
+    application[PARTS].worker.stop()
 
 
 # ---- logging in

@@ -18,6 +18,7 @@ from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.doorkeeper import REFUSED, Doorkeeper
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.use import Uses
+from swarmlet.dashboard.worker import Worker
 
 BODY_BYTES_MAX: Final = 2 * 1024 * 1024
 
@@ -35,6 +36,7 @@ class Parts:
     """All open tabs' connections, closed when the daemon stops."""
     at_work: Background = field(default_factory=Background)
     """Changes that are being made."""
+    worker: Worker = field(default_factory=Worker)
 
 
 PARTS: Final = web.AppKey("parts", Parts)

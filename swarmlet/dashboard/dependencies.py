@@ -1,16 +1,19 @@
-"""Waits until a service's dependencies are up, as `stack deploy` does before it creates the service."""
+"""Waits for the services of a stack that is changed from a page: until they are up, or have ended."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
-from contextlib import aclosing
-from typing import Final
+from collections.abc import Callable, Coroutine, Mapping, Set
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any, Final, Self
 
 from swarmlet.api import pb
+from swarmlet.api.background import cancel
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.revision import Revision
 from swarmlet.control.interface import ControlInterface
 from swarmlet.dashboard.problems import health_of
@@ -18,8 +21,90 @@ from swarmlet.dashboard.rows import service_row, task_row
 from swarmlet.manager.orchestrator.tasks import takes_tasks
 
 WAIT_SECONDS_MAX: Final = 120.0
+ENDING_SECONDS_MAX: Final = 30.0
+"""How long the tasks of removed services are waited for."""
 _PAUSED: Final = frozenset({"paused", "rollback_paused"})
 _ROLLED_BACK: Final = frozenset({"rollback_started", "rollback_completed"})
+
+
+class PageProgress:
+    """The `Progress` of a deployment from a page, which shows only warnings. Used as a context manager."""
+
+    def __init__(self, control: ControlInterface, stack: str) -> None:
+        self.warnings: list[str] = []
+        self._control = control
+        self._stack = stack
+        self._unwatched: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {}
+        self._watching: dict[str, asyncio.Task[str | None]] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await cancel(*self._watching.values())
+
+    def say(self, text: str) -> None:
+        """The page has shown the plan."""
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+
+    async def wait_for_former_tasks(self, names: Set[str]) -> None:
+        if not names:
+            return
+        own = [pb.Filter(key="label", values=[f"{STACK_LABEL}={self._stack}"])]
+        tasks = (await self._control.list_tasks(pb.ListTasksRequest(filters=own))).tasks
+        if former := {task.service_id for task in tasks if task.service_name in names}:
+            await until_ended(self._control, sorted(former))
+
+    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        self._unwatched[key] = partial(
+            until_up, self._control, service.id, must_complete=must_complete, is_changed=is_changed
+        )
+
+    def is_up(self, key: str) -> bool:
+        ended = self._ended(key)
+        return ended is not None and ended.result() is None
+
+    def failure(self, key: str) -> str | None:
+        ended = self._ended(key)
+        return None if ended is None else ended.result()
+
+    async def wait(self, is_enough: Callable[[], bool]) -> None:
+        while not is_enough():
+            running = [task for task in self._watching.values() if not task.done()]
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
+    def _ended(self, key: str) -> asyncio.Task[str | None] | None:
+        """The watch of a service, if it has ended. It begins here: most services are never waited for."""
+
+        async def watch(until: Callable[[], Coroutine[Any, Any, None]]) -> str | None:
+            try:
+                await until()
+            except SwarmletError as error:
+                return error.message
+            return None
+
+        if key in self._unwatched:
+            self._watching[key] = asyncio.create_task(watch(self._unwatched.pop(key)))
+        task = self._watching.get(key)
+        return task if task is not None and task.done() else None
+
+
+async def until_ended(control: ControlInterface, service_ids: list[str]) -> None:
+    """Returns when no task of the removed services is left, or after ENDING_SECONDS_MAX."""
+    tasks: set[str] = set()
+    request = pb.WatchRequest(kinds=["task"], service_ids=service_ids)
+    with suppress(TimeoutError, SwarmletError):
+        async with asyncio.timeout(ENDING_SECONDS_MAX), aclosing(control.watch(request)) as responses:
+            async for response in responses:
+                if response.snapshot:
+                    tasks.clear()
+                for event in response.events:
+                    is_gone = event.kind == pb.CHANGE_KIND_DELETE
+                    (tasks.discard if is_gone else tasks.add)(event.object.task.id)
+                if not tasks:
+                    return
 
 
 async def until_up(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import aclosing
 from datetime import UTC, datetime
@@ -15,12 +16,14 @@ from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
 from swarmlet.api.words import word_of
 from swarmlet.control.doors import ask, followed_logs
 from swarmlet.control.interface import CallOptions
-from swarmlet.dashboard.asked import access_of, control_of
+from swarmlet.dashboard.asked import PARTS, access_of, control_of
 from swarmlet.dashboard.elsewhere import other_pages
 from swarmlet.dashboard.rows import ROWS
 from swarmlet.dashboard.tab import logs_request
 
 _HIDDEN: Final = "(shown to operators)"
+_SMALL_BYTES_MAX: Final = 16 * 1024
+"""Larger objects may take too long to convert on the event loop."""
 
 
 async def who(request: web.Request) -> web.Response:
@@ -45,10 +48,16 @@ async def inspect(request: web.Request) -> web.Response:
     if kind not in ROWS:
         raise NotFound("no such kind of object")
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
-    found = to_docker(getattr(await ask(control, f"get_{kind}", reference=request.match_info["id"]), kind))
-    if access.role != pb.ACCESS_ROLE_OPERATOR:
-        _hide(found)
-    return web.json_response(found)
+    stored = getattr(await ask(control, f"get_{kind}", reference=request.match_info["id"]), kind)
+
+    def as_json() -> str:
+        found = to_docker(stored)
+        if access.role != pb.ACCESS_ROLE_OPERATOR:
+            _hide(found)
+        return json.dumps(found)
+
+    is_large = stored.ByteSize() > _SMALL_BYTES_MAX
+    return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
 
 
 def _hide(value: Any) -> None:

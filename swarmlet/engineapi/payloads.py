@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.doors import ask
 from swarmlet.engineapi.answers import answer, done, listing
 from swarmlet.engineapi.asked import filters_of, message_of, object_version
@@ -40,7 +41,10 @@ async def create(word: str, request: web.Request) -> web.Response:
 async def update(word: str, request: web.Request) -> web.Response:
     """Other data makes a new version of the object, to which the services that use it are updated."""
     current = {f"{word}_id": request.match_info["id"], "version": object_version(request, word)}
-    await ask(control_of(request), f"update_{word}", spec=await message_of(request, _SPECS[word]), **current)
+    spec: Any = await message_of(request, _SPECS[word])
+    # Of Docker's commands, only `stack deploy` sends data for an existing object.
+    from_stack = bool(spec.data) and STACK_LABEL in spec.labels
+    await ask(control_of(request), f"update_{word}", spec=spec, from_stack=from_stack, **current)
     return done()
 
 

@@ -872,9 +872,14 @@ class UpdateConfigRequest(_message.Message):
     CONFIG_ID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    FROM_STACK_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     config_id: _builtins.str
     version: _builtins.int
+    from_stack: _builtins.bool
+    """Whether a stack is being deployed. Then data that was changed outside the stack is replaced only with force."""
+    force: _builtins.bool
     @_builtins.property
     def spec(self) -> _specs_pb2.ConfigSpec: ...
     def __init__(
@@ -884,10 +889,12 @@ class UpdateConfigRequest(_message.Message):
         config_id: _builtins.str = ...,
         version: _builtins.int = ...,
         spec: _specs_pb2.ConfigSpec | None = ...,
+        from_stack: _builtins.bool = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1108,9 +1115,14 @@ class UpdateSecretRequest(_message.Message):
     SECRET_ID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    FROM_STACK_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     secret_id: _builtins.str
     version: _builtins.int
+    from_stack: _builtins.bool
+    """As in UpdateConfigRequest."""
+    force: _builtins.bool
     @_builtins.property
     def spec(self) -> _specs_pb2.SecretSpec: ...
     def __init__(
@@ -1120,10 +1132,12 @@ class UpdateSecretRequest(_message.Message):
         secret_id: _builtins.str = ...,
         version: _builtins.int = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
+        from_stack: _builtins.bool = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1447,11 +1447,14 @@ class Secret(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     REPLACED_BY_FIELD_NUMBER: _builtins.int
+    CHANGED_OUTSIDE_STACK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     replaced_by: _builtins.str
     """The id of the next version, which has taken over the name. An object with one is kept
     for as long as a service may need it, and is in no list.
     """
+    changed_outside_stack: _builtins.bool
+    """It belongs to a stack, but its data is not from a deployment of the stack."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -1469,10 +1472,11 @@ class Secret(_message.Message):
         updated_at: _timestamp_pb2.Timestamp | None = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
         replaced_by: _builtins.str = ...,
+        changed_outside_stack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "id", b"id", "replaced_by", b"replaced_by", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_outside_stack", b"changed_outside_stack", "created_at", b"created_at", "id", b"id", "replaced_by", b"replaced_by", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1488,9 +1492,12 @@ class Config(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     REPLACED_BY_FIELD_NUMBER: _builtins.int
+    CHANGED_OUTSIDE_STACK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     replaced_by: _builtins.str
     """As Secret.replaced_by."""
+    changed_outside_stack: _builtins.bool
+    """As Secret.changed_outside_stack."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -1508,10 +1515,11 @@ class Config(_message.Message):
         updated_at: _timestamp_pb2.Timestamp | None = ...,
         spec: _specs_pb2.ConfigSpec | None = ...,
         replaced_by: _builtins.str = ...,
+        changed_outside_stack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "id", b"id", "replaced_by", b"replaced_by", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_outside_stack", b"changed_outside_stack", "created_at", b"created_at", "id", b"id", "replaced_by", b"replaced_by", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,7 +88,7 @@ function Editor({ name }) {
       ? html`<section aria-label="Difference">
           ${plan.changes.length ? html`<p>This will</p><ul>${plan.changes.map((each) => html`<li>${each}</li>`)}</ul>` : html`<p class="empty">This changes nothing that runs.</p>`}
           <pre class="diff" tabindex="0">${plan.difference.map((text) => html`<${kinds[text[0]] ?? "span"}>${`${text}\n`}<//>`)}</pre>
-          <${Command} line=${commandLine("stack", "deploy", "-c", `${name}.yml`, name)} />
+          <${Command} line=${commandLine("stack", "deploy", "--prune", "-c", `${name}.yml`, name)} />
           <div class="actions"><button onClick=${() => setPlan(null)}>Back to the file</button>
             <a class="button" href=${save} download="${name}.yml">Save ${name}.yml</a>
             <button class="primary" onClick=${deploy} disabled=${busy || !plan.changes.length}>${busy ? "Deploying…" : "Deploy"}</button></div></section>`

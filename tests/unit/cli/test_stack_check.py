@@ -54,6 +54,29 @@ def test_a_stack_is_refused_whole(cluster: Cluster, text: str, message: str) -> 
     assert not [network for network in cluster.view.networks if network.spec.name.startswith("shop")]
 
 
+@pytest.mark.parametrize(
+    ("command", "network", "message"),
+    [
+        ("service create --detach --name shop_web a", "", "service shop_web: name conflicts with"),
+        ("network create shop_z", "", "network with name shop_z already exists"),
+        (
+            "network create --subnet 10.9.0.0/24 other",
+            "{ipam: {config: [{subnet: 10.9.0.0/16}]}}",
+            "network shop_z: Pool overlaps",
+        ),
+        ("network create --ingress ingress", "{name: ingress, external: true}", "the ingress network"),
+    ],
+)
+def test_conflicts_with_objects_outside_the_stack_are_found_first(cluster, command, network, message) -> None:
+    assert cluster.run(*command.replace("network create", "network create -d overlay").split()).exit_code == 0
+    before = cluster.versions()
+
+    text = f"{GOOD}  web: {{image: a, networks: [z]}}\nnetworks:\n  n:\n  z: {network}"
+
+    assert message in deploy(cluster, text, fails=True)
+    assert cluster.versions() == before
+
+
 def test_a_service_that_changes_its_mode_is_told_before_others_are_updated(cluster: Cluster) -> None:
     text = "services: {app: {image: %s}, web: {image: a, deploy: {mode: %s}}}"
     deploy(cluster, text % ("a", "replicated"))

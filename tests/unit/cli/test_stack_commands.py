@@ -18,8 +18,8 @@ from swarmlet.api import pb
 from swarmlet.cli import stack_deploy, stack_remove
 from swarmlet.cli.images import put_images
 from swarmlet.cli.screen import Display, PlainDisplay, TerminalDisplay
-from swarmlet.cli.stack_deploy import Deployment
 from swarmlet.control.logs import LogSubject
+from swarmlet.stack.deployment import Deployment
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_node

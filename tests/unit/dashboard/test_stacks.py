@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 
 import pytest
 import yaml
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.dashboard import dependencies
+from swarmlet.dashboard import dependencies, stacks, worker
 from swarmlet.dashboard.asked import PARTS
-from tests.builders import a_config, a_node, a_service, a_task
-from tests.unit.dashboard.pages import Pages, the_pages
+from tests.builders import a_cluster, a_config, a_node, a_service, a_task
+from tests.unit.dashboard import pages as dashboard
+from tests.unit.dashboard.pages import Pages
 
 OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
+
+
+def the_pages(*objects):
+    return dashboard.the_pages(a_cluster(), *objects)
 
 
 def in_stack(service: pb.Service) -> pb.Service:
@@ -218,6 +224,107 @@ async def test_what_depends_on_a_global_service_waits_until_it_runs_on_every_nod
         monkeypatch.setattr(dependencies, "WAIT_SECONDS_MAX", 60)
         await pages.desk.store.update(lambda tx: tx.create(a_task(agent, 0, node_id="two")))
         assert await pages.act("stack deploy", **body) == (200, {"warnings": []})
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        (
+            {"deploy": {"resources": {"limits": {"memory": 512}}}},
+            "service database: invalid memory value 512",
+        ),
+        ({"ports": ["8080:80"]}, "port '8080' is already in use by service 'other'"),
+        ({"secrets": ["key"]}, "secret not found: key"),
+        ({"networks": ["proxy"]}, 'network "proxy" is declared as external'),
+        ({"networks": ["tiny"]}, "network tiny: "),
+        ({"configs": ["empty"]}, "config"),
+    ],
+)
+async def test_a_refused_edit_removes_and_creates_nothing(settings, error) -> None:
+    other = a_service("other")
+    other.spec.endpoint_spec.ports.add(target_port=80, published_port=8080)
+    async with the_pages(in_stack(a_service("shop_db")), other) as pages:
+        await pages.log_in(**OPERATOR)
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        edited = {
+            "services": {"database": {"image": "db:1", **settings}},
+            "secrets": {"key": {"external": True}},
+            "networks": {
+                "proxy": {"external": True},
+                "tiny": {"ipam": {"config": [{"subnet": "10.0.0.0/32"}]}},
+            },
+            "configs": {name: {"content": ""} for name in settings.get("configs", ())},
+        }
+        body = {"id": "shop", "base": base, "file": json.dumps(edited)}
+
+        answers = [await pages.post("/api/plan", body), await pages.act("stack deploy", **body)]
+
+        assert [(status, error in answer["error"]) for status, answer in answers] == [(400, True)] * 2
+        assert sorted(specs(pages)) == ["other", "shop_db"]
+        assert not [*pages.desk.store.view.networks]
+
+
+async def test_an_edit_keeps_what_others_have_changed_meanwhile() -> None:
+    async with the_pages(in_stack(a_service("shop_web", replicas=1))) as pages:
+        await pages.log_in(**OPERATOR)
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        await pages.act("service scale", id="shop_web", replicas=5)
+
+        await pages.act("stack deploy", id="shop", base=base, file=base.replace("image:1", "image:2"))
+
+        assert (image_of(pages, "shop_web"), specs(pages)["shop_web"].mode.replicated.replicas) == (
+            "image:2",
+            5,
+        )
+
+
+async def test_an_edit_does_not_overwrite_a_config_that_its_file_did_not_show() -> None:
+    async with the_pages(in_stack(a_service("shop_web")), a_config("site", b"theirs")) as pages:
+        await pages.log_in(**OPERATOR)
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        edited = base + "configs: {site: {name: site, content: mine}}"
+
+        status, _ = await pages.act("stack deploy", id="shop", base=base, file=edited)
+
+        assert (status, [config.spec.data for config in pages.desk.store.view.configs]) == (400, [b"theirs"])
+
+
+async def test_a_viewer_gets_no_plan() -> None:
+    async with the_pages(in_stack(a_service("shop_web"))) as pages:
+        await pages.log_in(name="joe")
+        text = "services: {web: {image: a}}"
+
+        assert (await pages.post("/api/plan", {"id": "shop", "base": text, "file": text}))[0] == 403
+
+
+@pytest.mark.parametrize("step", ["describe", "read", "convert", "plan_edit", "difference"])
+async def test_no_long_step_of_an_edit_runs_on_the_event_loop(step, monkeypatch) -> None:
+    threads, work = [], getattr(stacks, step)
+
+    def noted(*arguments):
+        threads.append(threading.current_thread())
+        return work(*arguments)
+
+    monkeypatch.setattr(stacks, step, noted)
+    async with the_pages(in_stack(a_service("shop_web"))) as pages:
+        await pages.log_in(**OPERATOR)
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        await pages.post("/api/plan", {"id": "shop", "base": base, "file": base})
+
+    assert threads and threading.current_thread() not in threads
+
+
+async def test_requests_beyond_those_that_may_wait_for_the_worker_are_refused() -> None:
+    async with the_pages(in_stack(a_service("shop_web"))) as pages:
+        await pages.log_in(**OPERATOR)
+        released, run = threading.Event(), pages.application[PARTS].worker.run
+        jobs = [asyncio.create_task(run(released.wait, 60)) for _ in range(worker.JOBS_MAX)]
+
+        refused, _ = await pages.get("/api/stack/shop")
+        released.set()
+        await asyncio.gather(*jobs)
+
+        assert (refused, (await pages.get("/api/stack/shop"))[0]) == (503, 200)
 
 
 def image_of(pages: Pages, name: str) -> str:

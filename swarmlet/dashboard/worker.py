@@ -1,0 +1,35 @@
+"""Runs the long computations of requests off the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+from swarmlet.api.errors import Unavailable
+
+JOBS_MAX: Final = 16
+
+T = TypeVar("T")
+
+
+class Worker:
+    """One thread: each that computes takes its turns at the interpreter's lock from the event loop."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="dashboard")
+        self._jobs: list[Future[Any]] = []
+
+    async def run(self, work: Callable[..., T], *arguments: Any) -> T:
+        """The result of `work`. Raises Unavailable if JOBS_MAX are running or waiting."""
+        # Not a counter of callers: a job goes on if its page is closed.
+        self._jobs = [job for job in self._jobs if not job.done()]
+        if len(self._jobs) >= JOBS_MAX:
+            raise Unavailable("the dashboard is busy with other requests: try again shortly")
+        job = self._thread.submit(work, *arguments)
+        self._jobs.append(job)
+        return await asyncio.wrap_future(job)
+
+    def stop(self) -> None:
+        self._thread.shutdown(wait=False, cancel_futures=True)

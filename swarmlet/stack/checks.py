@@ -1,0 +1,171 @@
+"""Finds what this cluster would refuse of a stack, by trying it on a copy of the cluster's objects.
+
+Mistakes within a Compose file are found by `compose.validation`. The rules here are control's, which
+applies them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from copy import deepcopy
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.compose.convert import Stack
+from swarmlet.compose.service import PREDEFINED_NETWORKS
+from swarmlet.control.network_spec import fill_network_defaults, make_canonical
+from swarmlet.control.networks import check_new_network, resolve_networks
+from swarmlet.control.ports import check_ports
+from swarmlet.control.privileges import check_allowed
+from swarmlet.control.service_spec import check_generic_resources, fill_defaults
+from swarmlet.control.services import updated_spec
+from swarmlet.stack.state import State
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
+
+
+def check(
+    stack: Stack, state: State, specs: Mapping[str, pb.ServiceSpec], removed: Collection[pb.Service]
+) -> tuple[list[str], list[str]]:
+    """The services' keys, ordered so that each finds its ports free; and all errors.
+
+    `specs` are the stack's services as they will be sent.
+    """
+    view = _copy(state)
+    for service in removed:
+        view.services.remove(service.id)
+    problems = [
+        *_external_networks(stack, state),
+        *_external_files(stack, state),
+        *_add_networks(view, stack),
+    ]
+    for spec in specs.values():
+        current = state.services.get(spec.name)
+        if current is not None and (text := _changed_mode(spec, current)):
+            problems.append(text)
+            continue
+        try:
+            _check_service(view, spec, current)
+        except SwarmletError as error:
+            problems.append(f"service {spec.name}: {error}")
+    keys, taken = _by_free_ports(view, specs, state.services)
+    return keys, [*problems, *taken]
+
+
+def _copy(state: State) -> Tables:
+    view = Tables()
+    view.clusters.put(state.cluster)
+    for node in state.nodes:
+        view.nodes.put(node)
+    for network in state.networks.values():
+        view.networks.put(network)
+    for service in (*state.services.values(), *state.other_services):
+        view.services.put(service)
+    return view
+
+
+def _external_networks(stack: Stack, state: State) -> Iterator[str]:
+    for name in stack.external_networks:
+        network = state.networks.get(name)
+        if network is None:
+            yield (
+                f'network "{name}" is declared as external, but could not be found. '
+                "You need to create a swarm-scoped network before the stack is deployed"
+            )
+        elif network.spec.scope != networks.SCOPE_SWARM and name not in PREDEFINED_NETWORKS:
+            yield (
+                f'network "{name}" is declared as external, but it is not in the right scope: '
+                f'"{network.spec.scope}" instead of "{networks.SCOPE_SWARM}"'
+            )
+
+
+def _external_files(stack: Stack, state: State) -> Iterator[str]:
+    containers = [spec.task_template.container_spec for spec in stack.services.values()]
+    secrets = {secret.secret_name for container in containers for secret in container.secrets}
+    configs = {config.config_name for container in containers for config in container.configs}
+    for word, missing in (
+        ("secret", secrets - state.secrets.keys() - {spec.name for spec in stack.secrets}),
+        ("config", configs - state.configs.keys() - {spec.name for spec in stack.configs}),
+    ):
+        for name in sorted(missing):
+            yield f"{word} not found: {name}: it is declared as external, so create it first"
+
+
+def _add_networks(view: Tables, stack: Stack) -> Iterator[str]:
+    """Adds all that are missing, even refused ones: they are no errors of their services too."""
+    for spec in stack.networks:
+        present = view.networks.by_name(spec.name)
+        if present is not None:
+            if present.spec.labels.get(STACK_LABEL) != stack.name:
+                yield (
+                    f"network with name {spec.name} already exists, and does not belong to this stack: "
+                    "declare it as external, or give this one another name"
+                )
+            continue
+        network = pb.Network(id=spec.name, spec=spec)
+        fill_network_defaults(network.spec)
+        make_canonical(network.spec)
+        try:
+            check_new_network(view, network)
+        except SwarmletError as error:
+            yield f"network {spec.name}: {error}"
+        view.networks.put(network)
+    for name in stack.external_networks:
+        if view.networks.by_name(name) is None:
+            view.networks.put(pb.Network(id=name, spec=pb.NetworkSpec(name=name)))
+
+
+def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
+    old, new = (
+        (mode.WhichOneof("mode") or "replicated").replace("_", "-") for mode in (current.spec.mode, spec.mode)
+    )
+    if old == new:
+        return ""
+    return (
+        f"service {spec.name} is {old} and cannot become {new}: service mode change is "
+        f"not allowed. Remove it first with `swarmlet service rm {spec.name}`"
+    )
+
+
+def _check_service(view: Tables, asked: pb.ServiceSpec, current: pb.Service | None) -> None:
+    """Raises SwarmletError."""
+    if current is not None:
+        spec = updated_spec(view, current, asked)
+        if spec == current.spec:
+            return
+    elif view.services.by_name(asked.name) is not None:
+        raise FailedPrecondition("name conflicts with an existing service that does not belong to this stack")
+    else:
+        spec = deepcopy(asked)
+        fill_defaults(spec)
+        check_generic_resources(spec.task_template)
+        resolve_networks(view, spec)
+    check_allowed(view, spec)
+    if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
+        raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
+
+
+def _by_free_ports(
+    view: Tables, specs: Mapping[str, pb.ServiceSpec], existing: Mapping[str, pb.Service]
+) -> tuple[list[str], list[str]]:
+    """The keys, services that give up a port before those that take it; and errors for ports in use."""
+    ordered: list[str] = []
+    left = list(specs)
+    while left:
+        refused: dict[str, str] = {}
+        for key in left:
+            spec = specs[key]
+            current = existing.get(spec.name) or pb.Service(id=key)
+            if current.spec.endpoint_spec != spec.endpoint_spec:
+                try:
+                    check_ports(view, spec, service_id=current.id)
+                except SwarmletError as error:
+                    refused[key] = f"service {spec.name}: {error}"
+                    continue
+                view.services.put(pb.Service(id=current.id, spec=spec, endpoint=current.endpoint))
+            ordered.append(key)
+        if len(refused) == len(left):
+            return ordered, list(refused.values())
+        left = list(refused)
+    return ordered, []

@@ -1,0 +1,216 @@
+"""Carries out a plan: networks, secrets and configs, removals, then each service once its needs are met."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, Final, Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Conflict, NotFound, SwarmletError
+from swarmlet.stack.edit import merged
+from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
+from swarmlet.stack.references import refer_by_id
+from swarmlet.stack.state import Cluster
+
+_ATTEMPTS: Final = 10
+"""How often the update of a service is tried while it conflicts with others."""
+
+
+class Progress(Protocol):
+    """How a front end reports a deployment, and watches its services, which are named by their keys."""
+
+    def say(self, text: str) -> None:
+        """A change begins."""
+
+    def warn(self, text: str) -> None: ...
+
+    async def wait_for_former_tasks(self, names: Set[str]) -> None:
+        """Returns when the tasks of removed services with one of these names have ended."""
+
+    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        """Begins to watch a service, given as the cluster returned it."""
+
+    def is_up(self, key: str) -> bool:
+        """Whether the service is followed and healthy, or complete if it has to be."""
+
+    def failure(self, key: str) -> str | None:
+        """None unless the service will not come up; then the reason, unless it is reported elsewhere."""
+
+    async def wait(self, is_enough: Callable[[], bool]) -> None:
+        """Follows the services until `is_enough`."""
+
+
+class Deployment:
+    """`is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept."""
+
+    def __init__(self, plan: Plan, cluster: Cluster, progress: Progress, *, is_edit: bool = False) -> None:
+        self._plan = plan
+        self._cluster = cluster
+        self._progress = progress
+        self._is_edit = is_edit
+        self._ids = dict(plan.ids)
+        self.pending = {change.key: change for change in plan.services}
+        """The services that have not been reached."""
+        self.refused: dict[str, str] = {}
+        """By key, why services were not deployed: what they depend on has not come up."""
+
+    async def run(self) -> None:
+        """Raises SwarmletError if the cluster has changed since the plan and refuses; what was done stays."""
+        plan = self._plan
+        for warning in plan.warnings:
+            self._progress.warn(warning)
+        for network in plan.networks:
+            self._ids["network", network.name] = (await self._create("network", network)).network_id
+        for payload in plan.payloads:
+            self._ids[payload.kind, payload.spec.name] = await self._store(payload)
+        # Before the services, which may need their ports.
+        for service in plan.removed:
+            self._progress.say(f"Removing service {service.spec.name}")
+            with _failing_to(f"remove service {service.spec.name}"), suppress(NotFound):
+                await self._cluster("remove_service", service_id=service.id)
+        # The last tasks of a service that was just removed may still use the volumes of the new one.
+        await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
+        for key, service in plan.untouched.items():
+            self._follow(key, service, is_changed=False)
+        postponed = _postponed(plan.services)
+        for change in plan.services:
+            if change.key not in postponed:
+                await self._deploy(change)
+        while self.pending:
+            await self._deploy_what_can(postponed)
+
+    async def _create(self, kind: str, spec: Any) -> Any:
+        self._progress.say(f"Creating {kind} {spec.name}")
+        with _failing_to(f"create {kind} {spec.name}"):
+            return await self._cluster(f"create_{kind}", spec=spec)
+
+    async def _store(self, change: PayloadChange) -> str:
+        """Returns the id that the secret or config has now."""
+        kind, spec, current = change.kind, deepcopy(change.spec), change.current
+        if current is None:
+            return str(getattr(await self._create(kind, spec), f"{kind}_id"))
+        if current.spec.HasField("templating"):
+            # Otherwise, the update would keep the present template driver.
+            spec.templating.SetInParent()
+        self._progress.say(f"Updating {kind} {spec.name}")
+        # The plan has allowed it for this version alone: it is not repeated after a conflict.
+        planned = {f"{kind}_id": current.id, "version": current.version.index}
+        with _failing_to(f"update {kind} {spec.name}"):
+            response = await self._cluster(
+                f"update_{kind}", spec=spec, from_stack=True, force=True, **planned
+            )
+        return str(getattr(response, kind).id)
+
+    async def _deploy_what_can(self, needs: Mapping[str, Sequence[str]]) -> None:
+        """Waits until the needs of a pending service are met, or cannot be."""
+
+        def is_decided(key: str) -> bool:
+            return bool(self._obstacle(needs[key])) or all(map(self._progress.is_up, needs[key]))
+
+        await self._progress.wait(lambda: any(map(is_decided, self.pending)))
+        for key, change in list(self.pending.items()):
+            if obstacle := self._obstacle(needs[key]):
+                self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
+                del self.pending[key]
+            elif is_decided(key):
+                await self._deploy(change)
+
+    def _obstacle(self, needs: Sequence[str]) -> str:
+        """Names one of the services that will not run; empty if there is none."""
+        for need in needs:
+            reason = "" if need in self.refused else self._progress.failure(need)
+            if reason is not None:
+                return f"depends on {self._plan.stack.name}_{need}{reason and f', which {reason}'}"
+        return ""
+
+    async def _deploy(self, change: ServiceChange) -> None:
+        spec, service, is_changed = deepcopy(change.spec), change.current, change.is_changed
+        refer_by_id(spec, self._ids)
+        warnings: Sequence[str] = ()
+        if service is None:
+            response = await self._create("service", spec)
+            service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
+            warnings = response.warnings
+        else:
+            self._progress.say(f"Updating service {spec.name} (id: {service.id})")
+            # An update without changes still resumes a paused one, or stores new credentials.
+            if is_changed or _is_paused(service) or spec.task_template.container_spec.pull_auth:
+                with _failing_to(f"update service {spec.name}"):
+                    response = await self._update(spec, service)
+                service, warnings = response.service, response.warnings
+        del self.pending[change.key]
+        for warning in warnings:
+            self._progress.warn(warning)
+        self._follow(change.key, service, is_changed=is_changed)
+
+    async def _update(self, spec: pb.ServiceSpec, planned: pb.Service) -> Any:
+        async def attempt() -> Any:
+            # It may have changed since the plan, while other services were waited for.
+            current = (await self._cluster("get_service", reference=planned.id)).service
+            is_merged = self._is_edit and current.spec != planned.spec
+            asked = merged(planned.spec, spec, current.spec) if is_merged else spec
+            keep_scale(asked.mode, current.spec.mode)
+            version = current.version.index
+            return await self._cluster("update_service", service_id=current.id, version=version, spec=asked)
+
+        for _ in range(_ATTEMPTS - 1):
+            with suppress(Conflict):
+                return await attempt()
+        return await attempt()
+
+    def _follow(self, key: str, service: pb.Service, *, is_changed: bool) -> None:
+        must_complete = key in self._plan.stack.completing
+        self._progress.follow(key, service, is_changed=is_changed, must_complete=must_complete)
+
+
+@contextmanager
+def _failing_to(action: str) -> Iterator[None]:
+    """Begins the text of an error with the change that has failed."""
+    try:
+        yield
+    except SwarmletError as error:
+        error.args = (f"failed to {action}: {error}",)
+        raise
+
+
+def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
+    """By key, the services that have to wait, with those that they wait for."""
+    postponed: dict[str, Sequence[str]] = {}
+    holders: dict[tuple[int, int], list[str]] = {}
+    for change in services:
+        # It must also wait for services that have its port now, and will give it up.
+        needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
+        if needs and change.is_changed:
+            postponed[change.key] = [*dict.fromkeys(needs)]
+            for port in () if change.current is None else _published(change.current.spec):
+                holders.setdefault(port, []).append(change.key)
+    _break_cycles(postponed)
+    return postponed
+
+
+def _published(spec: pb.ServiceSpec) -> list[tuple[int, int]]:
+    return [(port.protocol, port.published_port) for port in spec.endpoint_spec.ports if port.published_port]
+
+
+def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:
+    """Breaks cycles, so that no service waits for one that takes over its port, directly or not.
+
+    `postponed` has those that give up a port before those that take it over, so what the first service of
+    a cycle waits for there is something that it depends on, never a port.
+    """
+    while True:
+        try:
+            TopologicalSorter(postponed).prepare()
+        except CycleError as error:
+            cycle = error.args[1]
+            first = next(key for key in postponed if key in cycle)
+            postponed[first] = [need for need in postponed[first] if need not in cycle]
+        else:
+            return
+
+
+def _is_paused(service: pb.Service) -> bool:
+    return service.update_status.state in (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)

@@ -1,0 +1,52 @@
+"""Plans the edit of a file that `compose.describe` wrote: only what the edit touches is changed.
+
+So settings that a Compose file cannot express stay, as do changes that others have made meanwhile. Pure.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from swarmlet.api import pb
+from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.compose.convert import Stack
+from swarmlet.compose.describe import changed
+from swarmlet.compose.project import Project
+from swarmlet.compose.validation import validate
+from swarmlet.stack.plan import Plan, make_plan
+from swarmlet.stack.state import State
+
+
+def plan_edit(before: Stack, after: Stack, project: Project, state: State) -> Plan:
+    """`after` is the stack of `project`, for which `state` was read. Raises SwarmletError with all errors."""
+    services = {}
+    for key, spec in after.services.items():
+        known, current = before.services.get(key, pb.ServiceSpec()), state.services.get(spec.name)
+        if spec != known:
+            services[key] = spec if current is None else merged(known, spec, current.spec)
+    attached = {each.target for spec in services.values() for each in spec.task_template.networks}
+    known_configs = {spec.name: spec for spec in before.configs}
+    touched = replace(
+        after,
+        services=services,
+        # The file does not have all settings of existing networks, so it is not compared with them.
+        networks=[n for n in after.networks if n.name in attached and n.name not in state.networks],
+        external_networks=[name for name in after.external_networks if name in attached],
+        configs=[spec for spec in after.configs if spec != known_configs.get(spec.name)],
+    )
+    validate(project, touched)
+    for wanted in touched.configs:
+        config, seen = state.configs.get(wanted.name), known_configs.get(wanted.name, wanted)
+        if config is not None and config.spec.data not in (seen.data, wanted.data):
+            raise FailedPrecondition(
+                f"config {wanted.name} has data that the file did not show: open the stack again, "
+                "or give this config another name"
+            )
+    removed = [spec.name for key, spec in before.services.items() if key not in after.services]
+    return make_plan(touched, state, remove=removed, force=True)
+
+
+def merged(before: pb.ServiceSpec, after: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
+    """`present` with the differences between `before` and `after`."""
+    return from_docker(pb.ServiceSpec, changed(to_docker(before), to_docker(after), to_docker(present)))

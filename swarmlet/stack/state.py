@@ -1,0 +1,94 @@
+"""Reads the objects of the cluster that the plan for a stack depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.compose.convert import Stack
+
+
+class Cluster(Protocol):
+    """A front end's connection to the cluster."""
+
+    async def __call__(self, operation: str, /, **fields: Any) -> Any:
+        """The response to an operation of control, such as "list_services". Raises SwarmletError."""
+
+
+@dataclass(frozen=True)
+class State:
+    services: Mapping[str, pb.Service]
+    """The stack's own, by name."""
+    networks: Mapping[str, pb.Network]
+    """All, by name."""
+    secrets: Mapping[str, pb.Secret]
+    """Those that the stack names, by name."""
+    configs: Mapping[str, pb.Config]
+    """Those that the stack names, by name; its own with their data."""
+    same_secrets: Set[str]
+    """The names of the secrets that have the stack's data, which only the cluster can compare."""
+    cluster: pb.Cluster
+    other_services: Collection[pb.Service]
+    """Empty unless the stack needs a name or a port that it does not have yet."""
+    nodes: Collection[pb.Node]
+    """Likewise."""
+
+
+async def read_state(cluster: Cluster, stack: Stack) -> State:
+    """Raises SwarmletError."""
+    own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
+    services = _by_name((await cluster("list_services", filters=[own])).services)
+    others: list[pb.Service] = []
+    nodes: Collection[pb.Node] = ()
+    if any(_needs_more(spec, services.get(spec.name)) for spec in stack.services.values()):
+        others = [s for s in (await cluster("list_services")).services if s.spec.name not in services]
+        nodes = (await cluster("list_nodes")).nodes
+
+    containers = [spec.task_template.container_spec for spec in stack.services.values()]
+    used_secrets = {secret.secret_name for container in containers for secret in container.secrets}
+    secrets = await _named(cluster, "secrets", used_secrets | {spec.name for spec in stack.secrets})
+    same_secrets = set()
+    for secret in stack.secrets:
+        if secret.name in secrets:
+            response = await cluster("get_secret", reference=secrets[secret.name].id, data=secret.data)
+            if response.has_same_data:
+                same_secrets.add(secret.name)
+
+    used_configs = {config.config_name for container in containers for config in container.configs}
+    configs = await _named(cluster, "configs", used_configs | {spec.name for spec in stack.configs})
+    for config in stack.configs:
+        if config.name in configs:
+            # A list has no data.
+            configs[config.name] = (await cluster("get_config", reference=configs[config.name].id)).config
+
+    return State(
+        services=services,
+        networks=_by_name((await cluster("list_networks")).networks),
+        secrets=secrets,
+        configs=configs,
+        same_secrets=same_secrets,
+        cluster=(await cluster("get_cluster")).cluster,
+        other_services=others,
+        nodes=nodes,
+    )
+
+
+def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
+    return current is None or (
+        bool(spec.endpoint_spec.ports) and current.spec.endpoint_spec != spec.endpoint_spec
+    )
+
+
+async def _named(cluster: Cluster, noun: str, names: Set[str]) -> dict[str, Any]:
+    """The secrets or configs with these names. One request, because each has the leader look at all."""
+    if not names:
+        return {}
+    listed = getattr(await cluster(f"list_{noun}"), noun)
+    return _by_name(each for each in listed if each.spec.name in names)
+
+
+def _by_name(objects: Iterable[Any]) -> dict[str, Any]:
+    return {each.spec.name: each for each in objects}

@@ -1,0 +1,76 @@
+"""A stack does not undo changes that were made to its secrets and configs by other means."""
+
+import pytest
+
+KINDS = pytest.mark.parametrize("kind", ["secret", "config"])
+
+
+def deploy(cluster, kind, data, *flags, image="a"):
+    text = f"services: {{db: {{image: {image}, {kind}s: [key]}}}}\n{kind}s: {{key: {{environment: DATA}}}}"
+    return cluster.run(
+        "stack", "deploy", "--detach", *flags, "-c", "-", "shop", input=text, env={"DATA": data}
+    )
+
+
+def data_of(cluster, kind):
+    """The data that the service has."""
+    (used,) = getattr(cluster.service("shop_db").spec.task_template.container_spec, f"{kind}s")
+    return getattr(cluster.view, f"{kind}s").get(getattr(used, f"{kind}_id")).spec.data
+
+
+def rotate(cluster, kind):
+    deploy(cluster, kind, "first")
+    return cluster.run(kind, "update", "--detach", "shop_key", "-", input="second")
+
+
+@KINDS
+def test_a_stale_file_is_refused_whole(cluster, kind):
+    rotated = rotate(cluster, kind)
+    before = cluster.versions()
+
+    stale = deploy(cluster, kind, "first", image="b")
+
+    assert f"{kind} shop_key belongs to stack shop" in rotated.stderr
+    assert stale.exit_code == 1
+    assert f"{kind} shop_key was changed outside the stack" in stale.stderr
+    assert cluster.versions() == before
+
+
+@KINDS
+def test_force_overwrites_the_data_and_makes_it_the_stacks_again(cluster, kind):
+    rotate(cluster, kind)
+
+    deploy(cluster, kind, "first", "--force")
+    forced = data_of(cluster, kind)
+    deploy(cluster, kind, "third")
+
+    assert (forced, data_of(cluster, kind)) == (b"first", b"third")
+
+
+@KINDS
+def test_a_file_that_has_caught_up_changes_no_service_and_may_change_the_data_again(cluster, kind):
+    rotate(cluster, kind)
+    version = cluster.service("shop_db").version.index
+
+    assert deploy(cluster, kind, "second").exit_code == 0
+    assert cluster.service("shop_db").version.index == version
+    deploy(cluster, kind, "third")
+    assert data_of(cluster, kind) == b"third"
+
+
+@KINDS
+def test_data_that_was_created_by_hand_is_not_overwritten(cluster, kind):
+    cluster.run(kind, "create", "shop_key", "-", input="mine")
+
+    assert "was created outside the stack" in deploy(cluster, kind, "first").stderr
+
+
+def test_labels_alone_and_secrets_of_no_stack_get_no_warning(cluster):
+    deploy(cluster, "secret", "first")
+    cluster.run("secret", "create", "own", "-", input="one")
+
+    labelled = cluster.run("secret", "update", "--label-add", "a=b", "shop_key")
+    own = cluster.run("secret", "update", "own", "-", input="two")
+
+    assert (labelled.stderr, own.stderr) == ("", "")
+    assert deploy(cluster, "secret", "second").exit_code == 0
