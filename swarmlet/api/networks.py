@@ -31,9 +31,18 @@ ENCRYPTED_DATA_PATH_PORT = 4793
 WITHOUT_ENCRYPTION = "overlay encryption is not to be had on this node"
 UNENCRYPTED_TASKS = f"{WITHOUT_ENCRYPTION}: its tasks are not on overlay networks in the kernel"
 MTU_OPTION = "com.docker.network.driver.mtu"
+"""For overlays, as in Docker: the MTU of the path between nodes, not that of containers."""
+IPV4_MTU_MIN = 68
+"""RFC 791."""
 IPV6_MTU_MIN = 1280
 """RFC 8200. With less the kernel has no IPv6 on an interface."""
+VXLAN_OVERHEAD = 50
+"""Bytes of an Ethernet, an IPv4, a UDP and a VXLAN header."""
+ENCRYPTION_OVERHEAD = 38
+"""How many bytes ESP adds to a packet at most: header, IV, padding, trailer and check value."""
 INGRESS_NAME = "ingress"
+GATEWAY_BRIDGE = "docker_gwbridge"
+"""The engine's network for containers whose other networks do not lead outside."""
 ENGINE_DRIVER = "swarmlet"
 """What a node's engine calls the driver of the cluster's networks, which the daemon serves."""
 ENGINE_NETWORK_LABEL = "io.swarmlet.network"
@@ -42,6 +51,8 @@ ENGINE_NETWORK_OPTION = "swarmlet.network"
 """In the options of an engine's network: the id of the cluster's network that it stands for."""
 ENGINE_TASK_OPTION = "swarmlet.task"
 """In the options of a container's place: the task that it is of."""
+ENGINE_SERVICE_OPTION = "swarmlet.service"
+"""In the options of a task's endpoint on the ingress network: the id of its service."""
 NAMES_ONLY_OPTION = "swarmlet.names-only"
 """In the options of a container's place: other names than the cluster's are somebody else's to answer."""
 GUEST_PREFIX = "guest/"
@@ -83,6 +94,11 @@ def is_allocated(network: pb.Network) -> bool:
 def ipam_configs(network: pb.Network) -> Iterable[pb.IPAMConfig]:
     """What was allocated; before that, what the user asked for."""
     return network.ipam_options.configs or network.spec.ipam_options.configs
+
+
+def overhead_bytes(*, encrypted: bool) -> int:
+    """How much larger a container's packet is on the path between nodes."""
+    return VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if encrypted else 0)
 
 
 def subnets_of(network: pb.Network) -> list[IPNetwork]:

@@ -114,10 +114,14 @@ def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
     mtu = spec.driver_configuration.options.get(networks.MTU_OPTION)
     if driver == networks.OVERLAY and mtu and not _MTU.fullmatch(mtu):
         raise InvalidArgument(f'invalid value "{mtu}" of option {networks.MTU_OPTION}: use a number of bytes')
-    if driver == networks.OVERLAY and mtu and spec.ipv6_enabled and int(mtu) < networks.IPV6_MTU_MIN:
+    family, least = ("IPv6", networks.IPV6_MTU_MIN) if spec.ipv6_enabled else ("IPv4", networks.IPV4_MTU_MIN)
+    overhead = networks.overhead_bytes(
+        encrypted=networks.ENCRYPTED_OPTION in spec.driver_configuration.options
+    )
+    if driver == networks.OVERLAY and mtu and 0 < int(mtu) < least + overhead:
         raise InvalidArgument(
-            f"invalid value {mtu} of option {networks.MTU_OPTION}: "
-            f"IPv6 requires an MTU of at least {networks.IPV6_MTU_MIN}"
+            f"invalid value {mtu} of option {networks.MTU_OPTION}: use at least {least + overhead}; "
+            f"{family} requires an MTU of at least {least}, and the overlay takes {overhead} bytes"
         )
     asked = spec.driver_configuration.options.get(networks.ENCRYPTED_OPTION, "")
     if driver == networks.OVERLAY and asked.strip().lower() in NO_ENCRYPTION:

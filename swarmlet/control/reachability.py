@@ -26,7 +26,7 @@ class Carrier(NamedTuple):
 
 CUT = frozenset({"esp-dropped", "udp-dropped", "unreachable"})
 """The kinds of findings of a path that is cut."""
-_ENCRYPTED = Carrier("esp-dropped", "ESP", "IP protocol 50 (ESP)", 88)
+_ENCRYPTED = Carrier("esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True))
 
 MTU_MIN = 576
 """The packet size that every IPv4 path carries."""
@@ -75,7 +75,7 @@ def _carrier(network: pb.Network) -> Carrier:
     if networks.is_encrypted(network):
         return _ENCRYPTED
     port = networks.vxlan_port(network)
-    return Carrier("udp-dropped", f"UDP {port}", f"UDP port {port}", 50)
+    return Carrier("udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD)
 
 
 def _paths(
@@ -223,7 +223,7 @@ def _too_large(
             )
             where = f"between {where}" + (f" and {len(cases) - 1} more pairs" if len(cases) > 1 else "")
             advice = f"a link on the way has an MTU below {needed}"
-        option = f"{networks.MTU_OPTION}={probe.bytes_answered}"
+        option = f"{networks.MTU_OPTION}={probe.bytes_answered + carrier.overhead_bytes}"
         yield pb.NetworkFinding(
             kind="mtu",
             node_id=node_id or pair[0],

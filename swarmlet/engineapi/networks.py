@@ -70,9 +70,10 @@ async def _of_the_worker(
     wanted = {each.key: list(each.values) for each in filters}
     ids, drivers, scopes = (wanted.pop(key, ()) for key in ("id", "driver", "scope"))
     found = await engine.ask("/networks", version_of(request), filters=json.dumps(wanted))
+    known = node_of(request).known_networks()
     return [
         shown
-        for shown in map(as_the_swarms, filter(stands_for, found))
+        for shown in (as_the_swarms(twin, known) for twin in found if stands_for(twin))
         if has_prefix(shown["Id"], ids)
         and (not drivers or shown["Driver"] in drivers)
         and (not scopes or shown["Scope"] in scopes)
@@ -108,7 +109,7 @@ async def inspect(request: web.Request) -> web.StreamResponse:
             local = await find_twin_by_prefix(engine, request.match_info["id"])
         if local is None:
             raise
-        return answer(as_the_swarms(local))
+        return answer(as_the_swarms(local, node_of(request).known_networks()))
     shown = network_resource(found)
     # The swarm has some that are everywhere the same, such as "host", and services ask for those.
     if scope == networks.SCOPE_LOCAL and (engine is not None or shown["Scope"] != scope):

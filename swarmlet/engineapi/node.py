@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Protocol
 
 from aiohttp import web
@@ -15,6 +16,9 @@ class Node(doors.Node, Protocol):
     @property
     def engine_url(self) -> str:
         """The address of the engine that runs, or would run, the node's tasks; empty if it has none."""
+
+    def known_networks(self) -> Mapping[str, pb.Network]:
+        """The swarm's networks that the managers have sent to this node, by id."""
 
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse: ...
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 
 import aiohttp
 
-from swarmlet.api import networks
+from swarmlet.api import networks, pb
 from swarmlet.engineapi.engine import Engine
 from swarmlet.engineapi.versions import NEWEST
 from swarmlet.runtime.docker_config import OWNER_LABEL
@@ -33,8 +33,9 @@ def stands_for(network: Mapping[str, Any]) -> str:
     return str((network.get("Labels") or {}).get(networks.ENGINE_NETWORK_LABEL, ""))
 
 
-def as_the_swarms(twin: Mapping[str, Any]) -> dict[str, Any]:
-    """The twin described as the swarm's network, for workers, which have no other information about it."""
+def as_the_swarms(twin: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
+    """The twin described as the swarm's network, for workers. `known`: those that the node was sent."""
+    spec = known.get(stands_for(twin), pb.Network()).spec
     own = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
     driver = networks.OVERLAY if twin.get("Driver") == networks.ENGINE_DRIVER else twin.get("Driver")
     return {
@@ -42,6 +43,8 @@ def as_the_swarms(twin: Mapping[str, Any]) -> dict[str, Any]:
         "Id": stands_for(twin),
         "Scope": networks.SCOPE_SWARM,
         "Driver": driver,
+        "Ingress": spec.ingress,
+        "Attachable": spec.attachable,
         "Options": {k: v for k, v in (twin.get("Options") or {}).items() if not k.startswith("swarmlet.")},
         "Labels": {k: v for k, v in (twin.get("Labels") or {}).items() if k not in own},
     }

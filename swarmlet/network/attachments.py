@@ -40,6 +40,8 @@ class Joined:
     """Whether the container does not belong to a task."""
     address6: str = ""
     """With prefix length; empty on a network without IPv6."""
+    service_id: str = ""
+    """Of a task on the ingress network; empty if an earlier version started the task."""
 
     @property
     def ip(self) -> IPv4Address:
@@ -64,7 +66,10 @@ class Attachments:
         try:
             raw: Any = json.loads(self._path.read_text())
             networks = {str(key): str(value) for key, value in raw["networks"].items()}
-            joined = [Joined(**each) for each in raw["joined"]]
+            services = raw.get("services", {})
+            joined = [
+                Joined(**{"service_id": services.get(each["endpoint"], ""), **each}) for each in raw["joined"]
+            ]
             for each in joined:
                 IPv4Interface(each.address)
                 if each.address6:
@@ -118,6 +123,9 @@ class Attachments:
     async def _save(self) -> None:
         """Raises OSError."""
         async with self._writing:
-            content = {"networks": self._networks, "joined": [asdict(each) for each in self._joined.values()]}
+            joined = [asdict(each) for each in self._joined.values()]
+            # Apart from the records, because earlier versions cannot read one with an unknown key.
+            services = {each["endpoint"]: each.pop("service_id") for each in joined}
+            content = {"networks": self._networks, "joined": joined, "services": services}
             text = json.dumps(content, indent=1).encode()
             await to_the_end(asyncio.to_thread(replace_file, self._path, [text]))

@@ -93,7 +93,10 @@ class OverlayDriver:
                 await self.detach(other.endpoint)
         asks = options.get(networks.NAMES_ONLY_OPTION) != "true"
         own6 = str(address6 or "")
-        await self._attachments.put(Joined(endpoint, network_id, str(address), "", asks, is_guest, own6))
+        service_id = options.get(networks.ENGINE_SERVICE_OPTION, "")
+        await self._attachments.put(
+            Joined(endpoint, network_id, str(address), "", asks, is_guest, own6, service_id)
+        )
         if is_guest:
             self._guests_changed()
         return mac_of(address.ip)

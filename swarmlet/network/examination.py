@@ -48,6 +48,7 @@ _LOST_INTERFACE = "attachment"
 
 _WHAT_WAS_WRONG = {
     "service": "service addresses that were missing or wrong in the load balancer: {}",
+    "isolation": "rules for the ingress network that were changed or missing: {}",
     "return_path": "return routes to clients that were changed or missing: {}",
     "names": "the rules that redirect DNS queries to the node's resolver were changed or missing",
     "published_port": "rules and settings for published ports that were changed or missing: {}",

@@ -11,8 +11,11 @@ from operator import attrgetter
 
 from swarmlet.api import networks, pb
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.publishing import routed_ports, targets_in_task
+from swarmlet.api.words import word_of
 from swarmlet.network.balancer.base import Address, VirtualService
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
+from swarmlet.network.kernel.isolation import TargetPort
 from swarmlet.network.kernel.spec import (
     EncryptionKeys,
     Interface,
@@ -22,8 +25,6 @@ from swarmlet.network.kernel.spec import (
 )
 from swarmlet.network.table import EndpointTable, ServiceReader
 from swarmlet.network.traffic import AtAddress
-
-_MTU_MIN = 68
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,11 @@ class _OnNetwork:
     draining: tuple[tuple[str, IPv4Address], ...]
     """Node and address of the draining tasks."""
     named: NamedService
+    service_id: str
+    targets: frozenset[TargetPort]
+    """What its published ports lead to in a task."""
+    other_targets: Mapping[IPv4Address, frozenset[TargetPort]]
+    """The same for tasks from before an update, by their addresses."""
 
 
 @dataclass(frozen=True)
@@ -140,6 +146,16 @@ class Intended:
         services = self._services.get(network_id, ())
         return any((node_id, address) == place[:2] for each in services for place in each.places)
 
+    def target_ports(self, address: IPv4Address, service_id: str) -> frozenset[TargetPort]:
+        """What published ports lead to in the task with this address on the ingress network.
+
+        `service_id`: finds the ports of a task that is not in the table yet; empty if unknown.
+        """
+        for service in self._services.get(self.table.ingress_id, ()):
+            if service.service_id == service_id or (not service_id and address in service.named.members):
+                return service.other_targets.get(address, service.targets)
+        return frozenset()
+
     def draining(self, node_id: str) -> set[IPv4Address]:
         """The addresses of the node's tasks that keep their connections and get no new ones."""
         return {
@@ -171,7 +187,9 @@ def _name_table(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork
         if not network.spec.ingress:
             named = sorted((each.named for each in services.get(network.id, ())), key=attrgetter("name"))
             stack = network.spec.labels.get(STACK_LABEL, "")
-            found.append(NamedNetwork(network.id, network.spec.name, tuple(named), stack))
+            found.append(
+                NamedNetwork(network.id, network.spec.name, tuple(named), stack, network.spec.internal_only)
+            )
     return NameTable(found)
 
 
@@ -190,6 +208,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             own = next((each for each in addresses if isinstance(each, IPv4Address)), None)
             if own is not None:
                 tasks[place.network_id].append(_Task(endpoint, own, tuple(addresses)))
+    targets = _targets(service, service.ports)
     for network_id in dict.fromkeys((*told, *tasks)):
         network = told.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
@@ -214,7 +233,20 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
             ),
+            service_id=service.service_id,
+            targets=targets,
+            other_targets={t.own: _targets(service, t.endpoint.ports) for t in here if t.endpoint.ports},
         )
+
+
+def _targets(service: pb.ServiceEndpoints, own: Iterable[pb.PortConfig]) -> frozenset[TargetPort]:
+    """What the service's published ports lead to in a task that was made with the ports `own`."""
+    target_of = targets_in_task(own)
+    return frozenset(
+        TargetPort(word_of(pb.PortProtocol, port.protocol), target)
+        for port in routed_ports(service.ports)
+        if (target := target_of(port)) is not None
+    )
 
 
 def _named(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
@@ -246,5 +278,10 @@ def _gateways(network: pb.Network) -> Iterator[Interface]:
 
 
 def _mtu(network: pb.Network) -> int:
+    """The containers' MTU if the network's options give the path's, else 0."""
     text = network.spec.driver_configuration.options.get(networks.MTU_OPTION, "")
-    return int(text) if text.isdecimal() and int(text) >= _MTU_MIN else 0
+    if not text.isdecimal() or int(text) < networks.IPV4_MTU_MIN:
+        return 0
+    # Earlier versions accepted values that leave less.
+    least = networks.IPV6_MTU_MIN if network.spec.ipv6_enabled else networks.IPV4_MTU_MIN
+    return max(int(text) - networks.overhead_bytes(encrypted=networks.is_encrypted(network)), least)

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address
 from pathlib import Path
 from typing import TypeVar
 
@@ -21,6 +21,7 @@ from swarmlet.network.balancer.base import Address, Balancer, BalancerFailed, Vi
 from swarmlet.network.dns.answers import Responder
 from swarmlet.network.dns.container import ContainerNames
 from swarmlet.network.dns.upstream import Nameserver, Upstream
+from swarmlet.network.kernel.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
 from swarmlet.network.kernel.links import list_links
 from swarmlet.network.kernel.namespaces import Namespace, is_sandbox
 from swarmlet.network.kernel.returnpaths import ReturnPaths
@@ -47,10 +48,13 @@ class Wanted:
     """What a container's namespace should have."""
 
     services: Sequence[VirtualService] = ()
-    ingress_address: IPv4Address | None = None
-    """Its own address on the ingress network, if it should see its clients' addresses."""
-    ways_back: Sequence[IPv4Address] = ()
-    """The ingress addresses of the nodes through which such clients connect: see `kernel.returnpaths`."""
+    ingress_address: IPv4Interface | None = None
+    """Its own address on the ingress network, if it is on that."""
+    ways_back: Sequence[IPv4Address] | None = None
+    """If it should see its clients' addresses: the ingress addresses of the nodes through which they connect.
+    See `kernel.returnpaths`."""
+    target_ports: Collection[TargetPort] = ()
+    """The only ports at which it answers on the ingress network."""
 
 
 class Sandbox:
@@ -84,6 +88,7 @@ class Sandbox:
         self._namespace: Namespace | None = None
         self._balancer: Balancer | None = None
         self._return_paths: ReturnPaths | None = None
+        self._filter: NftablesFilter | IptablesFilter | None = None
         self._counted: Mapping[Address, Traffic] = {}
         self._beginnings = 0
 
@@ -129,7 +134,8 @@ class Sandbox:
     async def sync(self, wanted: Callable[[], Wanted], *, verify: bool) -> Mapping[str, int]:
         """Calls `wanted` in another thread. Raises BalancerFailed when the kernel refuses.
 
-        Returns how much other programs had changed, by kind: `service`, `return_path`, `names`.
+        Returns how much other programs had changed, by kind: `service`, `return_path`, `names`,
+        `isolation`.
         """
         namespace, balancer = self._namespace, self._balancer
         if namespace is None or balancer is None:
@@ -227,13 +233,15 @@ class Sandbox:
         if self._balancer is not balancer:
             # The sandbox was closed after this was requested.
             return {}
+        # First: it needs no interface, and must not wait for what does.
+        isolation = self._isolate(wanted, verify=verify)
         on_ipv6 = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
         if on_ipv6:
             _ignore_advertisements(on_ipv6)
         names = int(verify and self._names.mend())
         services = balancer.sync(wanted.services, verify=verify)
         back = self._sync_return_paths(wanted, verify=verify)
-        return {"service": services, "return_path": back, "names": names}
+        return {"service": services, "return_path": back, "names": names, "isolation": isolation}
 
     def _called(self) -> Mapping[Address, Traffic]:
         if self._balancer is None:
@@ -242,18 +250,25 @@ class Sandbox:
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
     def _let_go(self) -> None:
-        for held in (self._balancer, self._return_paths):
+        for held in (self._balancer, self._return_paths, self._filter):
             if held is not None:
                 held.close()
-        self._balancer = self._return_paths = None
+        self._balancer = self._return_paths = self._filter = None
         self._names.let_go()
 
-    def _sync_return_paths(self, wanted: Wanted, *, verify: bool) -> int:
+    def _isolate(self, wanted: Wanted, *, verify: bool) -> int:
         if wanted.ingress_address is None:
+            return 0
+        if self._filter is None:
+            self._filter = ingress_filter()
+        return self._filter.write(wanted.ingress_address, wanted.target_ports, verify=verify)
+
+    def _sync_return_paths(self, wanted: Wanted, *, verify: bool) -> int:
+        if wanted.ingress_address is None or wanted.ways_back is None:
             # Earlier return paths stay: clients from that time may still be connected.
             return 0
         if self._return_paths is None:
-            self._return_paths = ReturnPaths(wanted.ingress_address)
+            self._return_paths = ReturnPaths(wanted.ingress_address.ip)
         return self._return_paths.sync(wanted.ways_back, verify=verify)
 
     def _clear(self) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Interface
 from itertools import product
 from pathlib import Path
 
@@ -62,6 +62,8 @@ class Sandboxes:
         self._upstream = Upstream(rng=rng)
         self._nameservers: Sequence[Nameserver] = ()
         self._by_path: dict[str, Sandbox] = {}
+        self._joined: dict[tuple[str, str], Joined] = {}
+        """By sandbox and network id."""
         self._traffic = VipTraffic()
         self._drain_until: dict[IPv4Address, float] = {}
         self._background = Background()
@@ -88,12 +90,14 @@ class Sandboxes:
             )
             self._by_path[joined.sandbox] = sandbox
             self._background.begin(self._begin(sandbox))
+        self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
             self._background.begin(sandbox.begin(partial(self._wanted_in, sandbox)))
 
     async def exit(self, joined: Joined) -> None:
         """The container is not on that network any more."""
+        self._joined.pop((joined.sandbox, joined.network_id), None)
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
             return
@@ -194,11 +198,13 @@ class Sandboxes:
         if intended is None:
             return Wanted()
         callers = dict(sandbox.callers)
-        own = callers.pop(intended.table.ingress_id, None)
+        callers.pop(intended.table.ingress_id, None)
         services = intended.virtual_services(callers, sandbox.callers6)
-        if own is None or intended.ways_back is None:
+        joined = self._joined.get((str(sandbox.path), intended.table.ingress_id))
+        if joined is None:
             return Wanted(services)
-        return Wanted(services, own, intended.ways_back)
+        own = IPv4Interface(joined.address)
+        return Wanted(services, own, intended.ways_back, intended.target_ports(own.ip, joined.service_id))
 
 
 class VipTraffic:

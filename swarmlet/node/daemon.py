@@ -204,6 +204,10 @@ class Daemon:
         """The address of the engine that runs, or would run, this node's tasks; empty if there is none."""
         return engine_in_use(self._config, self._state)
 
+    def known_networks(self) -> dict[str, pb.Network]:
+        """The swarm's networks that the managers have sent to this node, by id."""
+        return {} if self.swarm is None else dict(self.swarm.network.known)
+
     def info(self) -> pb.SwarmInfoResponse:
         response = pb.SwarmInfoResponse(version=__version__, runtime=self._runtime_name)
         if self.swarm is not None:

@@ -102,6 +102,8 @@ class NodeNetwork:
     """Why tasks cannot be on encrypted ones."""
     balancer: str = field(init=False, default="")
     """How services are balanced if tasks can be on overlay networks."""
+    known: Mapping[str, pb.Network] = field(init=False, default_factory=dict)
+    """The networks of the newest table, by id."""
     _guest_networks: GuestNetworks | None = field(init=False, default=None)
     _plane: KernelPlane | None = field(init=False, default=None)
     _taking_up: Background = field(init=False, default_factory=Background)
@@ -142,6 +144,7 @@ class NodeNetwork:
         await self._taking_up.see_through(self._take_up(table))
 
     async def _take_up(self, table: EndpointTable) -> None:
+        self.known = table.networks
         if self._guest_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._guest_networks.offer(table.networks)
@@ -248,10 +251,12 @@ class NodeNetwork:
                 guests_changed=self.guests_changed,
                 balances_ipv6=balances_ipv6,
             )
-            await plane.start(await asyncio.to_thread(self.remembered))
+            remembered = await asyncio.to_thread(self.remembered)
+            await plane.start(remembered)
         except (SwarmletError, OSError) as error:
             return str(error)
         self._chosen = self._plane = plane
+        self.known = {} if remembered is None else remembered.networks
         self.balancer = name
         return ""
 

@@ -24,8 +24,6 @@ from swarmlet.runtime.docker_connection import EngineRefused
 from swarmlet.runtime.docker_engine import Engine
 
 NETWORK_LABEL: Final = networks.ENGINE_NETWORK_LABEL
-GATEWAY_BRIDGE: Final = "docker_gwbridge"
-"""The engine's network for containers whose other networks do not lead outside."""
 _SHORT_ID: Final = 8
 
 Json = dict[str, Any]
@@ -168,7 +166,7 @@ class EngineNetworks:
 
     async def host_address(self, container: str) -> str:
         """The address at which this host reaches a container that is only on overlays, or ""."""
-        entry = (await self._containers_on(GATEWAY_BRIDGE)).get(container) or {}
+        entry = (await self._containers_on(networks.GATEWAY_BRIDGE)).get(container) or {}
         return str(entry.get("IPv4Address", "")).partition("/")[0]
 
     async def _containers_on(self, name: str) -> Json:
@@ -194,7 +192,11 @@ class EngineNetworks:
             settings: Json = {"Aliases": list(attachment.aliases), "DriverOpts": options}
             return NetworkEndpoint(name, {key: value for key, value in settings.items() if value})
         options[networks.ENGINE_TASK_OPTION] = task.id
-        if task.spec.container_spec.dns_config.nameservers:
+        if network.spec.ingress:
+            options[networks.ENGINE_SERVICE_OPTION] = task.service_id
+        # Queries that the node forwards would be a way out of internal networks.
+        is_internal = all(each.network.spec.internal_only for each in self._needed(task))
+        if is_internal or task.spec.container_spec.dns_config.nameservers:
             options[networks.NAMES_ONLY_OPTION] = "true"
         given = {"IPv4Address": _address(attachment, 4)}
         if not given["IPv4Address"]:

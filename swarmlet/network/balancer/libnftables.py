@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import ctypes.util
+import functools
 import json
 import weakref
 from collections.abc import Callable
@@ -162,6 +163,7 @@ def why_no_ipv6() -> str:
     return ""
 
 
+@functools.cache
 def _load() -> ctypes.CDLL:
     name = ctypes.util.find_library("nftables") or "libnftables.so.1"
     try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import random
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -68,6 +68,10 @@ class Responder:
         if table is not self._table:
             self._table = table
             self._cache.clear()
+
+    def are_internal(self, network_ids: Iterable[str]) -> bool:
+        """As `NameTable.are_internal`."""
+        return self._table is None or self._table.are_internal(network_ids)
 
     def respond(
         self, packet: bytes, addresses: Mapping[str, Address], *, over_tcp: bool

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -33,7 +35,7 @@ class ContainerNames:
     A container's programs ask the engine's resolver. This one answers cluster names in its place, because the
     engine does not forward every name that it does not know, such as those without a dot if `ndots` is set.
     The engine answers all other names. In a task's container it forwards them to this resolver in turn, which
-    asks the node's nameservers.
+    asks the node's nameservers, unless the container has only internal networks.
     """
 
     def __init__(
@@ -49,18 +51,23 @@ class ContainerNames:
 
         `takes_names`: for a container that no task made, where the engine does not ask this resolver.
         """
+        self._addresses = addresses
+        self._responder = responder
+        self._nameservers = nameservers
+        self._routes = Path(os.devnull)
         # The engine sends its queries to our address, programs send theirs to the engine's.
         ways = {"swarmlet_names": RESOLVER_ADDRESS, "swarmlet_asked": ENGINE_RESOLVER}
         if takes_names:
             # Replaces the table of this name that earlier versions left in such containers.
             ways = {"swarmlet_names": ENGINE_RESOLVER}
         self._listeners = [
-            _Listener(table, asked, addresses, responder, upstream, nameservers, is_only=takes_names)
+            _Listener(table, asked, addresses, responder, upstream, self._outside, is_only=takes_names)
             for table, asked in ways.items()
         ]
 
     async def open(self, namespace: Namespace) -> None:
         """Starts to answer names in the namespace. Raises FailedPrecondition or OSError if that fails."""
+        self._routes = Path(f"/proc/self/task/{await namespace.run(threading.get_native_id)}/net/route")
         for listener in self._listeners:
             await listener.open(namespace)
 
@@ -68,6 +75,16 @@ class ContainerNames:
         """Idempotent."""
         for listener in self._listeners:
             await listener.close()
+
+    def _outside(self) -> Sequence[Nameserver]:
+        """The servers for names outside of the cluster; none for a container that has no way out itself.
+
+        The runtime says so when it starts a task. This is for the tasks that earlier versions started. The
+        default route tells whether one is also on a network of its engine that is not internal.
+        """
+        if self._responder.are_internal(self._addresses()) and not _has_default_route(self._routes):
+            return ()
+        return self._nameservers()
 
     # ---- in the namespace's thread
 
@@ -196,6 +213,14 @@ class _Listener:
             flows.forget_sockets(asked, answering, self._port)
         except OSError as error:
             log.warning("some DNS queries may fail for two minutes", error=str(error))
+
+
+def _has_default_route(routes: Path) -> bool:
+    """`routes`: a namespace's /proc/net/route."""
+    try:
+        return any(line.split()[1] == "00000000" for line in routes.read_text().splitlines())
+    except OSError:
+        return False
 
 
 def _bound(port: int) -> tuple[socket.socket, socket.socket]:

@@ -48,6 +48,7 @@ class NamedNetwork:
     name: str
     services: tuple[NamedService, ...] = ()
     stack: str = ""
+    is_internal: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,7 @@ class Asker:
 class _Zone:
     name: str
     stack: str = ""
+    is_internal: bool = False
     forward: dict[str, list[tuple[str, Addresses]]] = field(default_factory=dict)
     """By name, the addresses of each service and task that has it, with its stack."""
     reverse: dict[Address, str] = field(default_factory=dict)
@@ -100,6 +102,10 @@ class NameTable:
 
         return Asker(tuple(sorted(zones, key=place)), stack)
 
+    def are_internal(self, network_ids: Iterable[str]) -> bool:
+        """Whether none of these networks leads outside."""
+        return all(each in self._zones and self._zones[each].is_internal for each in network_ids)
+
     def lookup(self, asker: Asker, name: str) -> Addresses | None:
         """`name`: without a trailing dot, in any case. None if no network of the client has it."""
         wanted = name.lower()
@@ -126,7 +132,7 @@ class NameTable:
 
 
 def _zone(network: NamedNetwork) -> _Zone:
-    zone = _Zone(network.name.lower(), network.stack)
+    zone = _Zone(network.name.lower(), network.stack, network.is_internal)
     for service in network.services:
         everybody = (*service.tasks, *service.starting)
         # Tasks that are not healthy yet count only if no others are: they may be waiting for each other.

@@ -26,6 +26,7 @@ from swarmlet.network.balancer.iptables import Iptables, Rules, has_iptables
 from swarmlet.network.balancer.refusals import netlink
 from swarmlet.network.balancer.rulestate import RuleState, rule_state
 from swarmlet.network.kernel import namespaces
+from swarmlet.network.kernel.hostfirewall import DockersAddress
 from swarmlet.network.kernel.links import Link, find_link
 from swarmlet.network.rtnetlink import RouteSocket
 
@@ -66,6 +67,7 @@ class HostSide:
         self._names = names
         self._guard = guard
         self._iptables = Iptables(_CHAIN, "FORWARD")
+        self._dockers_address = DockersAddress(names.link, INNER_END.ip)
         self._without_users: RuleState | None = None
         """The state of all rules when DOCKER-USER was last found missing."""
         self._forwarding_was_off = False
@@ -97,7 +99,7 @@ class HostSide:
         with netlink(_WHAT) as kernel:
             if self._forwarding_was_off and not says_so:
                 kernel.link("set", index=link.index, IFLA_IFALIAS=_FORWARDING_WAS_OFF)
-            missing = _addressed(kernel, link.index, HOST_END)
+            missing = _addressed(kernel, link.index, HOST_END) + self._dockers_address.settle(kernel)
         missing += _set(
             {
                 "ip_forward": "1",
@@ -121,6 +123,7 @@ class HostSide:
     def remove(self) -> None:
         if has_iptables():
             self._iptables.remove(["filter"])
+        self._dockers_address.remove()
         self._without_users = None
         link = _link(self._names.link)
         self._forwarding_was_off |= link is not None and link.alias == _FORWARDING_WAS_OFF

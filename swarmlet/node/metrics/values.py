@@ -53,6 +53,7 @@ REPAIR_KINDS = (
     "interface",
     "service",
     "return_path",
+    "isolation",
     "names",
     "published_port",
     "xfrm_policy",

@@ -358,7 +358,7 @@ def test_a_path_that_loses_large_packets_is_blamed_on_the_narrower_interface(swa
     assert "packets of 1450 bytes are lost between two (192.0.2.2) and one (192.0.2.1), three" in found.text
     assert "those of 1246 bytes pass" in found.text
     assert "its interface has MTU 1300, but needs 1500" in found.advice
-    assert "com.docker.network.driver.mtu=1246" in found.advice
+    assert "com.docker.network.driver.mtu=1296" in found.advice
 
 
 def test_a_path_that_is_narrow_in_its_middle_is_blamed_on_what_is_there(swarm: Swarm) -> None:

@@ -171,7 +171,10 @@ async def test_malformed_address_plans_are_refused(
     ("fields", "text"),
     [
         ({"ingress": True}, "ingress network cannot have IPv6"),
-        ({"driver_configuration": {"options": {networks.MTU_OPTION: "1279"}}}, "an MTU of at least 1280"),
+        (
+            {"driver_configuration": {"options": {networks.MTU_OPTION: "1329"}}},
+            "use at least 1330; IPv6 requires",
+        ),
     ],
 )
 async def test_what_does_not_go_with_ipv6_is_refused(fields: dict[str, object], text: str) -> None:

@@ -31,6 +31,9 @@ class FakeNode:
     """To become or cease to be part of a swarm."""
     refusals: list[Exception] = field(default_factory=list)
 
+    def known_networks(self) -> dict[str, pb.Network]:
+        return {}
+
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         self._note(request)
         return pb.SwarmInitResponse(node_id="one")

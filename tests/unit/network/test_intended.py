@@ -51,10 +51,22 @@ def test_an_overlay_goes_by_the_port_of_the_swarm() -> None:
     assert spec.port == 7789
 
 
-@pytest.mark.parametrize(("asked", "mtu"), [("1400", 1400), ("0", 0), ("jumbo", 0), ("1400²", 0)])
-def test_an_mtu_that_is_no_number_does_not_count(asked: str, mtu: int) -> None:
+@pytest.mark.parametrize(("asked", "mtu"), [("1400", 1350), ("0", 0), ("jumbo", 0), ("1400²", 0)])
+def test_the_mtu_option_is_that_of_the_path_if_it_is_a_number(asked: str, mtu: int) -> None:
     table = make_table()
     table.networks["n1"].spec.driver_configuration.options[networks.MTU_OPTION] = asked
+
+    (spec,) = read(table).overlay_specs("here", {})
+
+    assert spec.mtu == mtu
+
+
+@pytest.mark.parametrize(("asked", "has_ipv6", "mtu"), [("1400", False, 1312), ("1280", True, 1280)])
+def test_encryption_takes_more_of_the_mtu_but_leaves_enough_for_ipv6(asked, has_ipv6, mtu) -> None:
+    table = make_table()
+    network = table.networks["n1"].spec
+    network.driver_configuration.options.update({networks.MTU_OPTION: asked, networks.ENCRYPTED_OPTION: ""})
+    network.ipv6_enabled = has_ipv6
 
     (spec,) = read(table).overlay_specs("here", {})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -42,6 +42,7 @@ async def test_clients_stay_connected_when_their_port_no_longer_preserves_addres
 ) -> None:
     paths = Paths()
     monkeypatch.setattr(sandbox, "ReturnPaths", lambda address: paths)
+    monkeypatch.setattr(sandbox, "ingress_filter", Mock)
     rng = random.Random(1)
     task = Task(
         Path("task"),
@@ -51,7 +52,7 @@ async def test_clients_stay_connected_when_their_port_no_longer_preserves_addres
         nameservers=lambda: (),
     )
     await task.open()
-    await task.sync(lambda: Wanted((), IPv4Address("10.0.1.9"), NODES), verify=False)
+    await task.sync(lambda: Wanted((), IPv4Interface("10.0.1.9/24"), NODES), verify=False)
 
     await task.sync(Wanted, verify=False)
 
