@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import structlog
 
 UNIT = Path(__file__).with_name("unit")
 COVERING = ("api", "cli", "control", "dispatcher", "engineapi", "manager", "runtime", "store")
@@ -15,6 +16,14 @@ ON_DEMAND = ("deploy", "vm")
 
 # What a shell runs in the background ignores it, and would have all programs do so that tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# With `rich` installed, drawing one logged traceback blocks the event loop of a test for most of a second.
+structlog.configure(
+    processors=[
+        *structlog.get_config()["processors"][:-1],
+        structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback),
+    ]
+)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

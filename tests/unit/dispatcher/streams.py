@@ -15,6 +15,7 @@ import grpc.aio
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.leaderlink import LeaderLink
 from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
 from swarmlet.ca.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, PORT_OFFSET, RELAY_PROTOCOL, BootstrapServer
 from swarmlet.ca.peers import Dialer, admit, admit_agent
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
@@ -28,7 +29,8 @@ from tests.unit.ca.bootstrapped import CLUSTER, SERVER, Issuer
 from tests.unit.ca.builders import CLUSTER_ID
 from tests.unit.dispatcher.fakes import PATIENCE_SECONDS
 
-LEADER_ADDRESS = "10.0.0.1:2377"
+LEADER_ADDRESS = "127.0.0.1:9"
+"""Where agents are sent. Nothing listens there."""
 NODE = a_node("worker", state=pb.NODE_STATE_UNKNOWN, id="w1")
 
 
@@ -77,7 +79,8 @@ def a_link(
     *addresses: str, channel: Callable[[str], Any] | None = None, node_id: str = NODE.id
 ) -> LeaderLink:
     def no_channel(address: str) -> grpc.aio.Channel:
-        raise AssertionError(f"gRPC to {address}")
+        # An agent tries gRPC at a manager that has gone, and passes over it only after this kind of error.
+        raise Unavailable(f"nothing answers gRPC at {address}")
 
     dial = Dialer(lambda: CLUSTER.worker(node_id), AGENT_PROTOCOL)
     return LeaderLink(addresses, channel=channel or no_channel, rng=random.Random(3), dial=dial)

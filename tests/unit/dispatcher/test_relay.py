@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
@@ -27,7 +27,7 @@ from swarmlet.manager.dispatcher.relayed import RelayedSessions
 from swarmlet.manager.dispatcher.session import Outlet
 from swarmlet.store import pacer
 from swarmlet.store.store import Store
-from tests.builders import a_node, a_service, a_task, make_store
+from tests.builders import a_node, make_store
 from tests.sim.clock import VirtualLoop, run_virtually
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER
 from tests.unit.dispatcher.fakes import PATIENCE_SECONDS, a_published_service, a_serving_task, leading, stored
@@ -462,22 +462,45 @@ async def test_agents_are_sent_to_the_leader_where_nothing_is_relayed(case: str)
     assert refused.value.leader_address == (leader if is_old else LEADER_ADDRESS)
 
 
-async def test_a_node_has_time_to_find_another_manager_when_its_own_is_lost(tmp_path: Path) -> None:
-    store = make_store(NODE, a_task(a_service(), node_id=NODE.id))
+async def test_an_agent_finds_another_manager_when_its_own_is_lost(tmp_path: Path) -> None:
+    store = make_store(NODE)
     async with (
-        leading(store, managers=(), heartbeat_seconds=0.2) as dispatcher,
+        leading(store, managers=()) as dispatcher,
         serving(dispatcher) as leader,
+        AsyncExitStack() as follower,
         asyncio.timeout(PATIENCE_SECONDS),
     ):
-        link = a_link(leader)
-        async with relaying(store, Leadership(leader)) as address:
-            link._addresses = [address]
-            running = an_agent(link, tmp_path)
-            await running.__aenter__()
+        address = await follower.enter_async_context(relaying(store, Leadership(leader)))
+        link = a_link(address)
+        async with an_agent(link, tmp_path):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            relayed = dispatcher.sessions.get(NODE.id)
+            assert relayed is not None
             link._addresses = [address, leader]
-        await dispatcher.sessions.disconnected(NODE.id)
-        await dispatcher.sessions.connected(NODE.id, is_patient=True)
-        node = store.view.nodes.get(NODE.id)
-        assert node is not None and node.status.state == pb.NODE_STATE_READY
-        await running.__aexit__(None, None, None)
+
+            await follower.aclose()
+
+            await relayed.closed.wait()
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+
+
+def test_a_node_has_time_to_find_another_manager_when_its_own_is_lost() -> None:
+    async def states() -> list[int]:
+        store = make_store(NODE)
+        first = pb.AgentMessage(hello=pb.Hello()).SerializeToString()
+        hello = pb.RelayedHello(session=1, node_id=NODE.id, first=first)
+        found = []
+        async with leading(store, managers=(), heartbeat_seconds=1.0) as dispatcher:
+            manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
+            link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
+            link.connection_made(_Wire())
+            link.data_received(framed(pb.RelayReport(hellos=[hello]).SerializeToString()))
+            await asyncio.sleep(1.5)
+            link.connection_lost(None)
+            # Three heartbeat periods from the loss, not from the node's last message.
+            for seconds in (2.5, 1.0):
+                await asyncio.sleep(seconds)
+                found.extend(node.status.state for node in store.view.nodes)
+        return found
+
+    assert run_virtually(states) == [pb.NODE_STATE_READY, pb.NODE_STATE_DOWN]
