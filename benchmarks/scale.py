@@ -188,7 +188,7 @@ if __name__ == "__main__":
         action="store_true",
         help="of published services: with thousands of nodes, the process that stands for them falls behind",
     )
-    arguments.add_argument("--grpc", action="store_true", help="sessions by gRPC, as in the first release")
+    arguments.add_argument("--grpc", action="store_true", help="sessions by gRPC in a swarm of any size")
     arguments.add_argument(
         "--directory", default="/tmp", help="for the leader's state; /dev/shm where others keep the disk busy"
     )

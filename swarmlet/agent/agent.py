@@ -217,6 +217,7 @@ class Agent:
                 takes_changes=True,
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
+                transport=session.transport,
             )
             await session.send(pb.AgentMessage(hello=hello))
             messages = aiter(session)

@@ -1,9 +1,8 @@
-"""Finds the leader and keeps the agent's session with it; translates gRPC's errors to Swarmlet's.
+"""Finds the leader and keeps the agent's session with it.
 
-Knows all managers' addresses, asks a random one, follows its hint to the leader, and skips
-the one that failed last. If the manager supports it, the session has a connection of its own
-(see `stream`); everything else uses gRPC. The node makes the connections, with its
-certificate.
+Knows all managers' addresses, asks a random one, follows its hint to the leader, and skips the one that
+failed last. A session is a gRPC stream (`grpcsession`), unless the managers of a large swarm ask for the
+lighter `stream`; all other calls use gRPC. The node makes the connections, with its certificate.
 """
 
 from __future__ import annotations
@@ -19,26 +18,26 @@ import grpc
 import grpc.aio
 import structlog
 
+from swarmlet.agent.grpcsession import GrpcSession, StreamRequired, translate
 from swarmlet.agent.link import LinkSession
-from swarmlet.agent.stream import SESSION_ENDED, StreamSession
+from swarmlet.agent.stream import StreamSession
 from swarmlet.api import pb
 from swarmlet.api.background import Background, cancel
-from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, from_code
-from swarmlet.api.grpcstreams import End, beside, raise_if_cancelled, sending
+from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
+from swarmlet.api.grpcstreams import End, beside, sending
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.api.wire import LEADER_TRAILER
 from swarmlet.ca.bootstrap import AGENT_PROTOCOL
-from swarmlet.ca.peers import speaks
+from swarmlet.ca.peers import CONNECT_SECONDS, speaks
 from swarmlet.ca.root import MANAGER_NAME
 
-_Call = grpc.aio.StreamStreamCall[pb.AgentMessage, pb.ManagerMessage]
+_Connection = GrpcSession | StreamSession
 
 Dial = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[asyncio.BaseTransport]]
 """As `ca.peers.Dialer`."""
 
 REPORT_SECONDS = 10.0
 HANDSHAKE_SECONDS = 5.0
-"""How long connecting for a session may take; doubled after each timeout."""
+"""How long connecting for a stream may take; doubled after each timeout."""
 HANDSHAKE_SECONDS_MAX = 80.0
 """For when thousands of agents call a manager at once: those that give up early waste its work."""
 UNREACHABLE_SECONDS = 10.0
@@ -65,11 +64,13 @@ class LeaderLink:
         on_managers: Callable[[Sequence[pb.ManagerAddress]], None] | None = None,
         dial: Dial | None = None,
         known_otherwise: Callable[[], Sequence[str]] = tuple,
+        prefers_stream: bool = False,
     ) -> None:
         """`channel` makes a channel to a manager's address; `on_managers` is called with every new list.
 
         `known_otherwise` returns the addresses of managers that this node knows by being a manager itself.
-        `dial` connects to a manager for a session; without it, sessions use gRPC.
+        `dial` connects to a manager for a stream; without it, sessions always use gRPC. With
+        `prefers_stream` they use the stream whatever the leader asks for, as agents of 0.1 do.
         """
         self._addresses = list(addresses)
         self._channel = channel
@@ -79,7 +80,13 @@ class LeaderLink:
         self._failed_last = ""
         self._dial = dial
         self._known_otherwise = known_otherwise
-        self._standby = _Standby(self._connected, rng=rng)
+        self._may_change = dial is not None and not prefers_stream
+        self._uses_stream = prefers_stream
+        """For the next session."""
+        self._session: _Connection | None = None
+        self._standby = _Standby(self._connect_ahead, rng=rng)
+        self._slow: set[str] = set()
+        """Addresses at which the last channel was not connected in time."""
         self._handshake_seconds: dict[str, float] = {}
         """By the address of a manager that was too busy."""
         self._unreachable_until: dict[str, float] = {}
@@ -97,9 +104,17 @@ class LeaderLink:
     def addresses(self) -> Sequence[str]:
         return tuple(self._addresses)
 
-    def close(self) -> None:
+    @property
+    def transport(self) -> str:
+        """What carries the present session, for users; empty between sessions."""
+        if self._session is None:
+            return ""
+        return "stream" if isinstance(self._session, StreamSession) else "grpc"
+
+    async def close(self) -> None:
         """Closes the connections kept for future sessions. Call it after the last session."""
         self._standby.close()
+        await asyncio.gather(*self._closing.tasks)
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
         call = self._dispatcher().PublishLogs(wait_for_ready=True)
@@ -110,7 +125,7 @@ class LeaderLink:
         try:
             await self._dispatcher().ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
-            raise _translate(error) from error
+            raise translate(error) from error
 
     async def answer(
         self, answers: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
@@ -148,15 +163,15 @@ class LeaderLink:
         address = self._choose()
         self._present, self._leader = address, ""
         is_refused = False
-        session: StreamSession | GrpcSession | None = None
         standing_by: asyncio.Task[None] | None = None
         try:
-            session = self._standby.take(address) or await self._connected(address)
-            if session is not None:
-                standing_by = asyncio.create_task(self._standby.run(self._managers_that_may_lead, address))
-            else:
-                session = GrpcSession(self._dispatcher().Session(), self._learn)
-            yield session
+            self._session = await self._begin(address)
+            standing_by = asyncio.create_task(self._standby.run(self._managers_that_may_lead, address))
+            yield self._session
+        except StreamRequired:
+            self._use_stream(True)
+            self._leader_hint = address
+            raise NotLeader(address) from None
         except NotLeader as error:
             self._leader_hint = error.leader_address
             is_refused = True
@@ -165,19 +180,67 @@ class LeaderLink:
             self._failed_last = address
             raise
         finally:
-            self._present = ""
-            await cancel(standing_by)
-            if is_refused and isinstance(session, StreamSession):
+            session, self._session, self._present = self._session, None, ""
+            if session is not None and is_refused and self._is_wanted(session):
                 self._standby.put(address, session)
             elif session is not None:
                 session.abort()
+            await cancel(standing_by)
             # The next session gets a new one: an old channel may be in its own back-off.
             channels, self._channels = self._channels, []
             for channel in channels:
                 await channel.close(None)
 
-    async def _connected(self, address: str) -> StreamSession | None:
-        """A connection for a session; None if the session has to use gRPC. Raises Unavailable."""
+    async def _begin(self, address: str) -> _Connection:
+        """Raises Unavailable."""
+        session = self._standby.take(address)
+        if session is None and self._uses_stream:
+            session = await self._connect_stream(address)
+        session = session or await self._connect_grpc(address)
+        session.begin()
+        # An agent that fell back to gRPC must not be sent to the stream again and again.
+        if self._may_change and self._is_wanted(session):
+            session.transport = (
+                pb.SESSION_TRANSPORT_STREAM if self._uses_stream else pb.SESSION_TRANSPORT_GRPC
+            )
+        return session
+
+    def _is_wanted(self, connection: _Connection) -> bool:
+        return isinstance(connection, StreamSession) == self._uses_stream
+
+    def _use_stream(self, uses_stream: bool) -> None:
+        if uses_stream != self._uses_stream:
+            self._uses_stream = uses_stream
+            self._standby.close()
+
+    async def _connect_ahead(self, address: str) -> _Connection | None:
+        connection = await (self._connect_stream if self._uses_stream else self._connect_grpc)(address)
+        if connection is not None and not self._is_wanted(connection):
+            # The transport has changed meanwhile.
+            connection.abort()
+            return None
+        return connection
+
+    async def _connect_grpc(self, address: str) -> GrpcSession:
+        """Raises Unavailable for a machine that is silent: an agent has only seconds to find a new leader.
+
+        It may just be busy or far away, so the next attempt gets as much time as gRPC allows.
+        """
+        session = GrpcSession(self._channel(address), self._learn, self._closing)
+        try:
+            async with asyncio.timeout(None if address in self._slow else CONNECT_SECONDS):
+                await session.connect()
+        except BaseException as error:
+            session.abort()
+            if not isinstance(error, TimeoutError):
+                raise
+            self._slow.add(address)
+            raise Unavailable(f"the manager at {address} does not answer") from None
+        self._slow.discard(address)
+        return session
+
+    async def _connect_stream(self, address: str) -> StreamSession | None:
+        """None if the session has to use gRPC. Raises Unavailable."""
         loop = asyncio.get_running_loop()
         if self._dial is None or self._unreachable_until.pop(address, 0.0) > loop.time():
             return None
@@ -223,6 +286,12 @@ class LeaderLink:
             self._addresses = addresses
             if self._on_managers is not None:
                 self._on_managers(info.managers)
+        if not self._may_change:
+            return
+        self._use_stream(info.transport != pb.SESSION_TRANSPORT_GRPC)
+        # A leader of 0.1 expects the stream in a swarm of any size, and moves nobody to it.
+        if not info.transport and self._session and self._session.transport == pb.SESSION_TRANSPORT_GRPC:
+            raise StreamRequired("the leader expects sessions on the stream")
 
 
 def _is_idle(channel: grpc.aio.Channel) -> bool:
@@ -236,19 +305,22 @@ class _Standby:
     """
 
     def __init__(
-        self, connect: Callable[[str], Awaitable[StreamSession | None]], *, rng: random.Random
+        self, connect: Callable[[str], Awaitable[_Connection | None]], *, rng: random.Random
     ) -> None:
         self._connect = connect
         self._rng = rng
-        self._connections: dict[str, StreamSession] = {}
+        self._connections: dict[str, _Connection] = {}
         """By the managers' addresses."""
 
-    def take(self, address: str) -> StreamSession | None:
+    def take(self, address: str) -> _Connection | None:
         """A connection on which a session can begin; None if there is none."""
         connection = self._connections.pop(address, None)
-        return connection if connection is not None and connection.renew() else None
+        if connection is not None and not connection.is_open:
+            connection.abort()
+            return None
+        return connection
 
-    def put(self, address: str, connection: StreamSession) -> None:
+    def put(self, address: str, connection: _Connection) -> None:
         """Keeps the connection if it is still open."""
         if connection.is_open:
             self._connections[address] = connection
@@ -282,67 +354,9 @@ class _Standby:
         self._connections.clear()
 
 
-class GrpcSession:
-    """Implements `link.LinkSession`."""
-
-    def __init__(self, call: _Call, learn: Callable[[pb.SessionInfo], None]) -> None:
-        self._call = call
-        self._learn = learn
-        self._writing = asyncio.Lock()
-
-    def abort(self) -> None:
-        self._call.cancel()
-
-    async def send(self, message: pb.AgentMessage) -> None:
-        # gRPC takes one write at a time.
-        async with self._writing:
-            try:
-                await self._call.write(message)
-            except grpc.aio.AioRpcError as error:
-                raise _translate(error) from error
-            except (grpc.aio.UsageError, asyncio.InvalidStateError) as error:
-                raise await self._end() from error
-            except asyncio.CancelledError:
-                raise_if_cancelled()
-                raise Unavailable(SESSION_ENDED) from None
-
-    async def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]:
-        try:
-            async for message in self._call:
-                if message.HasField("session"):
-                    self._learn(message.session)
-                yield message
-        except grpc.aio.AioRpcError as error:
-            raise _translate(error) from error
-        except asyncio.CancelledError:
-            raise_if_cancelled()
-            raise Unavailable(SESSION_ENDED) from None
-
-    async def _end(self) -> SwarmletError:
-        """Why the call is over, for a write that came after its end."""
-        if not self._call.done():
-            return Unavailable(SESSION_ENDED)
-        return _error_of(
-            await self._call.code(), await self._call.details(), await self._call.trailing_metadata()
-        )
-
-
 async def _until_ended(call: Any) -> None:
     """Returns when the other side has ended the call, or raises why. Works also while nothing reads it."""
     end = End(call)
     await call.code()
     if error := await end.error():
-        raise _translate(error) from error
-
-
-def _translate(error: grpc.aio.AioRpcError) -> SwarmletError:
-    return _error_of(error.code(), error.details(), error.trailing_metadata())
-
-
-def _error_of(code: grpc.StatusCode, details: str | None, trailers: Any) -> SwarmletError:
-    for key, value in trailers or ():
-        if key == LEADER_TRAILER:
-            return NotLeader(value.decode() if isinstance(value, bytes) else value)
-    if code == grpc.StatusCode.OK:
-        return Unavailable("the manager ended the session")
-    return from_code(code, details or code.name)
+        raise translate(error) from error

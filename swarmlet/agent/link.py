@@ -12,6 +12,9 @@ from swarmlet.api import pb
 class LinkSession(Protocol):
     """One stream to one manager. After its end, sending raises SwarmletError; iterating only if it failed."""
 
+    transport: pb.SessionTransport.ValueType
+    """For the hello."""
+
     async def send(self, message: pb.AgentMessage) -> None: ...
 
     def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]: ...

@@ -24,6 +24,8 @@ class StreamSession(Connection):
     A manager that does not lead refuses the session, but keeps the connection open for another one.
     """
 
+    transport = pb.SESSION_TRANSPORT_UNSPECIFIED
+
     def __init__(self, learn: Callable[[pb.SessionInfo], None]) -> None:
         self._learn = learn
         self._frames = Frames()
@@ -34,15 +36,12 @@ class StreamSession(Connection):
         self._has_ended = False
         self._error: SwarmletError = _lost()
 
-    def renew(self) -> bool:
-        """Prepares the connection for another session; returns False if it is closed."""
-        if not self.is_open:
-            return False
+    def begin(self) -> None:
+        """Prepares the connection for a session. If it is closed, sending raises."""
         self._messages = asyncio.Queue()
         self._has_ended = False
         self._error = _lost()
         self._go_on_reading()
-        return True
 
     # ---- link.LinkSession
 

@@ -222,6 +222,7 @@ def info(options: GlobalOptions, template: str | None) -> None:
                 WithoutOverlays=answer.without_overlays,
                 Balancer=answer.balancer,
                 NetworkRepairs=dict(sorted(answer.network_repairs.items())),
+                SessionTransport=answer.session_transport,
                 Leader=answer.leader_id,
                 FeatureLevel=answer.feature_level,
                 Cluster={"ID": answer.cluster_id} if answer.cluster_id else None,
@@ -248,6 +249,8 @@ def _print_swarm(answer: pb.SwarmInfoResponse) -> None:
         click.echo(f" Network Repairs: {' '.join(repairs)}")
     if answer.error:
         click.echo(f" Error: {answer.error}")
+    if answer.session_transport:
+        click.echo(f" Session Transport: {answer.session_transport}")
     click.echo(f" Is Manager: {str(answer.control_available).lower()}")
     if answer.control_available:
         click.echo(f" ClusterID: {answer.cluster_id}\n Managers: {len(answer.managers)}")

@@ -42,6 +42,7 @@ from swarmlet.control.grpc import add_control_to_server, call, telling_errors
 from swarmlet.control.majority import is_certainly_lost, no_leader
 from swarmlet.manager.agentcalls import AgentCalls
 from swarmlet.manager.controllers import all_controllers
+from swarmlet.manager.dispatcher.changeover import keep_on_transport
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.relay import Relay
 from swarmlet.manager.dispatcher.relayed import RelayedSessions
@@ -384,6 +385,7 @@ class Manager:
                     group.create_task(self.dispatcher.run(), name="dispatcher")
                     group.create_task(self._keeper.run(), name="managers")
                     group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
+                    group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
                     self.controllers = [
                         ReconcileLoop(self.store, controller, now=self._now)
                         for controller in all_controllers(self.dispatcher.usage)

@@ -168,6 +168,7 @@ class SwarmNode:
         response.node_id = self.identity.node_id
         response.cluster_id = self.identity.cluster_id
         response.node_addr = split_address(self.membership.advertise_addr)[0]
+        response.session_transport = self._link.transport if self.is_connected else ""
         response.without_overlays = self.network.without_overlays
         response.balancer = self.network.balancer
         response.network_repairs.update(self.network.repairs())
@@ -190,7 +191,7 @@ class SwarmNode:
         self._is_stopping = True
         await cancel(*self._tasks)
         await self._agent.stop()
-        self._link.close()
+        await self._link.close()
         await self.network.close()
         if self.manager is not None:
             await self.manager.stop()

@@ -17,7 +17,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA
 from swarmlet.control.initial import new_node, write_initial_cluster
-from swarmlet.manager.dispatcher.relay import NODES_MIN
+from swarmlet.manager.dispatcher.changeover import LARGE_NODES_MIN
 from swarmlet.raft.engine import RaftSettings
 from swarmlet.store.store import Transaction
 from tests.sim.engine import Engine
@@ -63,7 +63,7 @@ class ClusterWorld:
         self.hosts: dict[str, Host] = {}
         self.judge = Judge(self.hosts, calm_since=lambda: self.calm_since)
         # In half of all clusters, also those of few nodes.
-        self.relay_nodes_min = random.Random(f"relays {seed}").choice((0, NODES_MIN))
+        self.relay_nodes_min = random.Random(f"relays {seed}").choice((0, LARGE_NODES_MIN))
         self.is_formed = False
         self.is_peaceful = False
         self.calm_since = 0.0

@@ -138,6 +138,7 @@ class Daemon:
                 channel=_no_channel,
                 rng=random.Random(host.rng.random()),
                 dial=partial(dialled, self.ground, self.process, AGENT_PROTOCOL),
+                prefers_stream=True,
             ),
             network=self.proxy,
             now=host.now,

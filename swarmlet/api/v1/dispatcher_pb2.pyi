@@ -25,6 +25,28 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _SessionTransport:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SessionTransportEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SessionTransport.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SESSION_TRANSPORT_UNSPECIFIED: _SessionTransport.ValueType  # 0
+    SESSION_TRANSPORT_GRPC: _SessionTransport.ValueType  # 1
+    """Dispatcher.Session."""
+    SESSION_TRANSPORT_STREAM: _SessionTransport.ValueType  # 2
+    """The same messages on a TLS connection of their own, each after its length. Managers can relay these."""
+
+class SessionTransport(_SessionTransport, metaclass=_SessionTransportEnumTypeWrapper):
+    """What carries a session."""
+
+SESSION_TRANSPORT_UNSPECIFIED: SessionTransport.ValueType  # 0
+SESSION_TRANSPORT_GRPC: SessionTransport.ValueType  # 1
+"""Dispatcher.Session."""
+SESSION_TRANSPORT_STREAM: SessionTransport.ValueType  # 2
+"""The same messages on a TLS connection of their own, each after its length. Managers can relay these."""
+Global___SessionTransport: _TypeAlias = SessionTransport  # noqa: Y015
+
 class _EndpointState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -75,6 +97,7 @@ class Hello(_message.Message):
     TAKES_CHANGES_FIELD_NUMBER: _builtins.int
     SERVICES_DIGEST_FIELD_NUMBER: _builtins.int
     NODES_DIGEST_FIELD_NUMBER: _builtins.int
+    TRANSPORT_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
@@ -86,6 +109,8 @@ class Hello(_message.Message):
     services_digest: _builtins.bytes
     """Of the last Assignments that the agent took up: a manager need not repeat what it still has."""
     nodes_digest: _builtins.bytes
+    transport: Global___SessionTransport.ValueType
+    """Of this session; unspecified if the agent cannot change to the other one."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     def __init__(
@@ -97,10 +122,11 @@ class Hello(_message.Message):
         takes_changes: _builtins.bool = ...,
         services_digest: _builtins.bytes = ...,
         nodes_digest: _builtins.bytes = ...,
+        transport: Global___SessionTransport.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "description", b"description", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "description", b"description", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -344,6 +370,7 @@ class SessionInfo(_message.Message):
     MEASURED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     MEASURE_INTERVAL_NS_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
+    TRANSPORT_FIELD_NUMBER: _builtins.int
     heartbeat_period_ns: _builtins.int
     trusted_roots_pem: _builtins.bytes
     """PEM of every root certificate that the node is to trust."""
@@ -355,6 +382,8 @@ class SessionInfo(_message.Message):
     """Between two such reports; 0 is 15 s."""
     leader_address: _builtins.str
     """Where all other calls of this service go; empty: to the manager of the session."""
+    transport: Global___SessionTransport.ValueType
+    """For the agent's next session. Leaders that leave it unspecified expect the stream."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -377,10 +406,11 @@ class SessionInfo(_message.Message):
         measured_service_ids: _abc.Iterable[_builtins.str] | None = ...,
         measure_interval_ns: _builtins.int = ...,
         leader_address: _builtins.str = ...,
+        transport: Global___SessionTransport.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -904,21 +934,25 @@ class SessionEnd(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
+    TRANSPORT_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """gRPC's."""
     message: _builtins.str
     leader_address: _builtins.str
     """Of a manager that does not lead: where the leader serves agents; empty while there is none."""
+    transport: Global___SessionTransport.ValueType
+    """Instead of an error: the agent is to begin again at this manager, with this transport."""
     def __init__(
         self,
         *,
         code: _builtins.int = ...,
         message: _builtins.str = ...,
         leader_address: _builtins.str | None = ...,
+        transport: Global___SessionTransport.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "leader_address", b"leader_address"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "code", b"code", "leader_address", b"leader_address", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "code", b"code", "leader_address", b"leader_address", "message", b"message", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader_address: _TypeAlias = _typing.Literal["leader_address"]  # noqa: Y015
     _WhichOneofArgType__leader_address: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address"]  # noqa: Y015

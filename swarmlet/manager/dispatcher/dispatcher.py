@@ -30,7 +30,7 @@ from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletEr
 from swarmlet.api.histogram import Histogram
 from swarmlet.api.pb import TaskState
 from swarmlet.ca import rotation
-from swarmlet.manager.dispatcher import claims, facts, guests
+from swarmlet.manager.dispatcher import changeover, claims, facts, guests
 from swarmlet.manager.dispatcher.addresses import NodeAddresses
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.endpoints import endpoint_facts, takes_connections
@@ -89,6 +89,8 @@ class Dispatcher:
         self.networks = ShownNetworks(store)
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
+        self.transport = pb.SESSION_TRANSPORT_GRPC
+        """What agents are asked to use while this manager leads."""
         self._now = now
         self._rng = rng
         self._managers = managers
@@ -126,6 +128,11 @@ class Dispatcher:
     def leads(self) -> bool:
         return self._leads.is_set()
 
+    @property
+    def is_large(self) -> bool:
+        """Whether the swarm is large enough for relays. Every manager knows that."""
+        return len(self.store.view.nodes) >= changeover.LARGE_NODES_MIN
+
     async def begun(self) -> None:
         """Returns when sessions can begin here, which is while this manager leads."""
         await self._leads.wait()
@@ -157,7 +164,8 @@ class Dispatcher:
 
         running = view.tasks.find("state", pb.TASK_STATE_RUNNING)
         await self._for_each(running, TASKS_AT_A_TIME, note_if_stopping)
-        self._terms_told = self._period_seconds(), self._trust()
+        self.transport = changeover.transport_for(len(view.nodes), pb.SESSION_TRANSPORT_GRPC)
+        self._terms_told = self._period_seconds(), self._trust(), self.transport
         self._leads.set()
         self.draining.begin(stopping, self.table.revision)
 
@@ -320,9 +328,10 @@ class Dispatcher:
         return rotation.trusted_roots_pem(cluster.root_ca), rotation.issuer_public_key(cluster.root_ca)
 
     def _tell_terms(self) -> None:
-        """Tells the agents if the heartbeat period has changed, or what they need for a root rotation."""
+        """Tells the agents of a new heartbeat period or transport, and what a root rotation needs."""
         period_seconds = self._period_seconds()
-        terms = period_seconds, self._trust()
+        self.transport = changeover.transport_for(len(self.store.view.nodes), self.transport)
+        terms = period_seconds, self._trust(), self.transport
         if terms != self._terms_told:
             self._terms_told = terms
             for session in self.sessions:
@@ -362,6 +371,7 @@ class Dispatcher:
             managers=self._managers(),
             heartbeat_period_ns=int(period_seconds * 1e9),
             generation=self._generation(),
+            transport=self.transport,
             trusted_roots_pem=trusted_roots_pem,
             issuer_public_key=issuer_public_key,
             measured_service_ids=sorted(service.id for service in measured),
@@ -431,7 +441,7 @@ class Dispatcher:
         self.heartbeat_delay_seconds.observe(session.note_heartbeat())
 
     def expect_back(self, session: Session) -> None:
-        """Gives the node the full grace period to reconnect: another manager's failure ended its session."""
+        """Gives the node the full grace period to reconnect: it was not the node that ended its session."""
         self._liveness.heard(session.node_id, session.period_seconds)
 
     def _receive(self, session: Session, message: pb.AgentMessage) -> None:

@@ -9,7 +9,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.background import cancel
-from swarmlet.api.errors import NotLeader
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
 
@@ -25,13 +24,19 @@ async def hold_session(
 
     Parameters and errors are those of `Dispatcher.open`.
     """
-    if not dispatcher.leads:
-        raise NotLeader
+    # Also before a refusal: if the agent's write fails, gRPC reports that instead of where the leader is.
     try:
         async with asyncio.timeout(HELLO_SECONDS):
             first = await anext(incoming, pb.AgentMessage())
     except TimeoutError:
         first = pb.AgentMessage()
+    if first.hello.transport == pb.SESSION_TRANSPORT_GRPC:
+        if dispatcher.is_large:
+            # Before any work is done for it: a thousand agents may have started at once.
+            yield pb.ManagerMessage(end=pb.SessionEnd(transport=pb.SESSION_TRANSPORT_STREAM))
+            return
+        # The agent then waits longer for the answer. Older agents may not expect this.
+        yield pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck())
     mailbox = _Mailbox()
     session = await dispatcher.open(node_id, peer_address, first, mailbox)
     if session is None:

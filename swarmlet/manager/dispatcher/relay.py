@@ -24,12 +24,11 @@ from swarmlet.api.sessionend import reason_of
 from swarmlet.ca.bootstrap import RELAY_PROTOCOL
 from swarmlet.ca.peers import Dialer, speaks
 from swarmlet.manager.dispatcher import claims
+from swarmlet.manager.dispatcher.changeover import LARGE_NODES_MIN
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Outlet, Session, begun
 from swarmlet.raft.node import RaftNode
 
-NODES_MIN = 100
-"""In a smaller swarm the leader has the connections itself, and its messages take no detour."""
 LEADER_SECONDS = 2.0
 """How long agents wait here for a new leader before they try another manager."""
 CONNECT_SECONDS = 2.0
@@ -66,7 +65,7 @@ class Relay:
         *,
         dial: Dialer,
         address: str,
-        nodes_min: int = NODES_MIN,
+        nodes_min: int = LARGE_NODES_MIN,
     ) -> None:
         """`address` is where agents reach this manager."""
         self.address = address

@@ -114,6 +114,7 @@ class Session:
     ) -> None:
         """`hello` is what the agent began with."""
         self.node_id = node_id
+        self.transport = hello.transport
         self.period_seconds = period_seconds
         self.closed = asyncio.Event()
         self.error: Exception | None = None

@@ -1,8 +1,7 @@
-"""Agents' sessions without gRPC: a connection each, on which both sides send framed messages.
+"""Agents' sessions in large swarms: a connection each, on which both sides send framed messages.
 
-gRPC takes a millisecond of processor time for a message and its confirmation, which is too
-much for a thousand nodes. Certificates, messages and what they mean are the same. Agents of
-the first release, and those that do not reach this port, use gRPC: see `grpc`.
+gRPC takes a millisecond of processor time for a message and its confirmation, which is too much for a
+thousand nodes. Certificates, messages and what they mean are the same. `changeover` decides which is used.
 """
 
 from __future__ import annotations

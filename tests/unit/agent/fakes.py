@@ -139,6 +139,8 @@ class FakeManager:
 
 
 class _Session:
+    transport = pb.SESSION_TRANSPORT_UNSPECIFIED
+
     def __init__(self, manager: FakeManager) -> None:
         self._manager = manager
 

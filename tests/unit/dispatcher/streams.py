@@ -83,7 +83,9 @@ def a_link(
         raise Unavailable(f"nothing answers gRPC at {address}")
 
     dial = Dialer(lambda: CLUSTER.worker(node_id), AGENT_PROTOCOL)
-    return LeaderLink(addresses, channel=channel or no_channel, rng=random.Random(3), dial=dial)
+    return LeaderLink(
+        addresses, channel=channel or no_channel, rng=random.Random(3), dial=dial, prefers_stream=True
+    )
 
 
 def an_agent(link: LeaderLink, state_dir: Path) -> AbstractAsyncContextManager[Agent]:

@@ -101,7 +101,13 @@ async def test_a_caller_without_the_certificate_of_the_swarm_gets_no_session() -
         lambda: CLUSTER.identity("w1", pb.NODE_ROLE_WORKER, cluster_id="another"), AGENT_PROTOCOL
     )
     async with leading(make_store(NODE), managers=()) as dispatcher, serving(dispatcher) as address:
-        link = LeaderLink([address], channel=grpc.aio.insecure_channel, rng=random.Random(3), dial=stranger)
+        link = LeaderLink(
+            [address],
+            channel=grpc.aio.insecure_channel,
+            rng=random.Random(3),
+            dial=stranger,
+            prefers_stream=True,
+        )
         with pytest.raises(Unavailable):
             await answer_to(link, pb.AgentMessage(hello=pb.Hello()))
 

@@ -13,7 +13,8 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from swarmlet.agent.leaderlink import GrpcSession, LeaderLink
+from swarmlet.agent.grpcsession import GrpcSession
+from swarmlet.agent.leaderlink import LeaderLink
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
