@@ -10,10 +10,10 @@ from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.doors import Node
-from swarmlet.dashboard import actions, details, shell, stacks, tab
-from swarmlet.dashboard.asked import BODY_BYTES_MAX, PARTS, Parts, body_of, cookie_name, text_in
+from swarmlet.dashboard import actions, cookies, details, shell, stacks, tab
+from swarmlet.dashboard.asked import BODY_BYTES_MAX, PARTS, Parts, body_of, text_in
 from swarmlet.dashboard.assets import Asset, Assets
-from swarmlet.dashboard.doorkeeper import SESSION_SECONDS, Doorkeeper
+from swarmlet.dashboard.doorkeeper import Doorkeeper
 from swarmlet.dashboard.elsewhere import other_pages
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.guards import POLICY, SHELL_POLICY, Handler, guard, sign
@@ -88,23 +88,16 @@ async def _end(application: web.Application) -> None:
 
 async def _login(request: web.Request) -> web.Response:
     secret = text_in(await body_of(request), "secret", length_max=PASS_LENGTH_MAX)
-    cookie = await request.app[PARTS].doorkeeper.enter(secret)
+    cookies.require_key_of_browsers(request)
     answer = web.json_response({})
-    answer.set_cookie(
-        cookie_name(request),
-        cookie,
-        max_age=SESSION_SECONDS,
-        httponly=True,
-        samesite="Strict",
-        secure=request.secure,
-    )
+    cookies.set_cookie(request, answer, await request.app[PARTS].doorkeeper.enter(secret))
     return answer
 
 
 async def _logout(request: web.Request) -> web.Response:
-    await request.app[PARTS].doorkeeper.leave(request.cookies.get(cookie_name(request), ""))
+    await request.app[PARTS].doorkeeper.leave(cookies.credential_of(request))
     answer = web.json_response({})
-    answer.del_cookie(cookie_name(request), httponly=True, samesite="Strict", secure=request.secure)
+    cookies.delete_cookie(request, answer)
     return answer
 
 

@@ -15,6 +15,7 @@ from swarmlet.control.access import PermittedControl
 from swarmlet.control.doors import Node
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.dashboard.assets import Assets
+from swarmlet.dashboard.cookies import credential_of
 from swarmlet.dashboard.doorkeeper import REFUSED, Doorkeeper
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.use import Uses
@@ -42,14 +43,9 @@ class Parts:
 PARTS: Final = web.AppKey("parts", Parts)
 
 
-def cookie_name(request: web.Request) -> str:
-    """Contains the port, because browsers send a host's cookies to all of its ports."""
-    return f"swarmlet-{request.url.port}"
-
-
 async def access_of(request: web.Request) -> pb.AccessToken:
     """The user's permissions. Raises Unauthenticated."""
-    access = await request.app[PARTS].doorkeeper.who(request.cookies.get(cookie_name(request), ""))
+    access = await request.app[PARTS].doorkeeper.who(credential_of(request))
     if access is None:
         raise Unauthenticated(REFUSED)
     return access
@@ -57,7 +53,7 @@ async def access_of(request: web.Request) -> pb.AccessToken:
 
 async def pass_of(request: web.Request) -> str:
     """A pass that logs the user in at other managers; empty if none can be made. Raises Unauthenticated."""
-    return await request.app[PARTS].doorkeeper.pass_on(request.cookies.get(cookie_name(request), ""))
+    return await request.app[PARTS].doorkeeper.pass_on(credential_of(request))
 
 
 async def control_of(request: web.Request, options: CallOptions = CallOptions()) -> ControlInterface:

@@ -17,6 +17,7 @@ from swarmlet.api.words import word_of
 from swarmlet.control.doors import ask, followed_logs
 from swarmlet.control.interface import CallOptions
 from swarmlet.dashboard.asked import PARTS, access_of, control_of
+from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.elsewhere import other_pages
 from swarmlet.dashboard.rows import ROWS
 from swarmlet.dashboard.tab import logs_request
@@ -32,7 +33,7 @@ async def who(request: web.Request) -> web.Response:
         access = await access_of(request)
     except Unauthenticated:
         return web.json_response(None)
-    return web.json_response(
+    response = web.json_response(
         {
             "name": access.name,
             "role": word_of(pb.AccessRole, access.role),
@@ -40,6 +41,8 @@ async def who(request: web.Request) -> web.Response:
             "others": await other_pages(request),
         }
     )
+    encrypt_plain_cookie(request, response)
+    return response
 
 
 async def inspect(request: web.Request) -> web.Response:

@@ -1,8 +1,8 @@
 """Logins: by a link that works once, by an access token, or by another manager's pass.
 
 There are no passwords, and no initial account that the first visitor could claim. A link's session
-lives in this process. A token is its own cookie and is looked up for each request, on any manager,
-so that removing it logs its user out at once.
+lives in this process. A token is looked up for each request, on any manager, so that removing it logs
+its user out at once. "Cookie" here means the credential in it, which `cookies` encrypts.
 """
 
 from __future__ import annotations

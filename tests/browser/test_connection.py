@@ -10,8 +10,11 @@ import hashlib
 import time
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from http.cookies import SimpleCookie
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
 from swarmlet.dashboard import doorkeeper, feed, tab
@@ -234,3 +237,48 @@ async def test_a_variable_of_several_lines_survives_an_update_from_the_page(brow
     found = desk.store.view.services.get(service.id)
     assert found is not None
     assert sorted(found.spec.task_template.container_spec.env) == ["COLOUR=blue", key]
+
+
+async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_it_gets(
+    browser: Browser,
+) -> None:
+    desk = a_desk("one")
+    token = pb.AccessToken(name="joe", digest=hashlib.sha256(b"joes-token").digest())
+    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+
+    async def show_cookies(request: web.Request) -> web.Response:
+        return web.Response(text=f"got {request.headers.get('Cookie')}")
+
+    async def check_cookie_of(name: str) -> None:
+        await page.sees(name)
+        await page.go(str(service.make_url("/")))
+        await page.sees("got ")
+        sent = (await page.run("document.body.innerText")).removeprefix("got ")
+        cookie = SimpleCookie(sent)[cookie_name].value
+        assert "joes-token" not in sent
+        assert await page.run("localStorage.length") == 0
+        assert await pages.get("/api/who", Cookie=sent) == (200, None)
+        assert await pages.get("/api/who?key=1-2-3", Cookie=sent) == (200, None)
+        assert (await pages.post("/api/login", {"secret": cookie}))[0] == 401
+        await page.go(pages.origin)
+        await page.sees(name)
+
+    async with the_pages(desk=desk) as pages, RawTestServer(show_cookies) as service:
+        cookie_name = f"swarmlet-{pages.client.port}"
+        async with visiting(browser, pages) as page:
+            await check_cookie_of("ann, operator")
+
+            await page.click("Log out")
+            await page.click("Or use an access token")
+            await page.write("joes-token")
+            await page.press("Enter")
+            await check_cookie_of("joe, viewer")
+
+            # As the version before left it.
+            await page.call(
+                "Network.setCookie", name=cookie_name, value="joes-token", url=pages.origin, httpOnly=True
+            )
+            await page.run("localStorage.clear()")
+            await page.go(f"{pages.origin}/services")
+            await page.sees("Only with problems")
+            await check_cookie_of("joe, viewer")

@@ -5,6 +5,7 @@ import { all, ask, line, logIn, me, nameOf, pass, problems, standing } from "./s
 import { Ago, clock, focusFilter, go, Mark, place } from "./parts.js";
 import { ChangeDialog, Command, Said, tell } from "./changes.js";
 import { goOn, other } from "./elsewhere.js";
+import { forgetKey } from "./key.js";
 import { Overview } from "./overview.js";
 import { Service, ServiceList } from "./services.js";
 import { Map_, Node, NodeList } from "./nodes.js";
@@ -64,7 +65,7 @@ function Theme() {
 
 function logOut() {
   pass.value = "";
-  ask("/api/logout", {}).finally(logIn);
+  ask("/api/logout", {}).finally(forgetKey).finally(logIn);
 }
 
 function Nav({ at }) {

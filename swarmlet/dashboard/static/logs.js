@@ -3,6 +3,7 @@
 // Lines are put into the page by hand: thousands may come in a second.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+import { key } from "./key.js";
 import { all, stream } from "./state.js";
 import { clock, count, go, href, Page, useQuery } from "./parts.js";
 
@@ -254,7 +255,7 @@ export function Logs() {
         value=${filter} onInput=${(event) => setFilter(event.target.value)} />
       <label class="check"><input type="checkbox" checked=${errors === "1"}
         onChange=${(event) => setErrors(event.target.checked ? "1" : "")} /> Only stderr</label>
-      ${chosen && html`<a class="button" href="/api/logs?${query}" download>Download</a>`}
+      ${chosen && html`<a class="button" href="/api/logs?${query}&key=${key()}" download>Download</a>`}
     </div>
     ${chosen
       ? html`<${Lines} key=${query.toString()} of=${task || of} stack=${stack} filter=${filter} errorsOnly=${errors === "1"} several=${!task} />`

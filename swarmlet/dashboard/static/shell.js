@@ -1,6 +1,7 @@
 // A terminal in a task: the only page that loads one.
 
 import { FitAddon, Terminal } from "./vendor/xterm.js";
+import { fetchWithKey, key } from "./key.js";
 
 const id = decodeURIComponent(location.pathname.split("/")[2]);
 const said = document.querySelector("#said");
@@ -15,12 +16,12 @@ fit.fit();
 const say = (text) => {
   said.textContent = text;
 };
-const task = await fetch(`/api/inspect/task/${encodeURIComponent(id)}`).then((answer) => answer.json());
+const task = await fetchWithKey(`/api/inspect/task/${encodeURIComponent(id)}`).then((answer) => answer.json());
 if (task.Name) document.title = `${task.Name} · Shell · Swarmlet`;
 const heading = document.querySelector("h1");
 heading.textContent = task.Name ?? id;
 
-const query = new URLSearchParams({ of: id, rows: terminal.rows, columns: terminal.cols });
+const query = new URLSearchParams({ of: id, rows: terminal.rows, columns: terminal.cols, key: key() });
 const scheme = location.protocol === "https:" ? "wss" : "ws";
 const socket = new WebSocket(`${scheme}://${location.host}/api/shell?${query}`);
 socket.binaryType = "arraybuffer";

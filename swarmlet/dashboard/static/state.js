@@ -4,6 +4,7 @@
 // something of the kind changes. Rows are as swarmlet/dashboard/rows.py makes them.
 
 import { batch, signal } from "./vendor/preact.js";
+import { fetchWithKey, key } from "./key.js";
 
 const KINDS = ["node", "service", "task", "network", "secret", "config"];
 const RETRY_MS = [200, 500, 1000, 2000, 4000];
@@ -120,7 +121,7 @@ function connect() {
   clearTimeout(retry);
   socket?.close();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
-  const made = (socket = new WebSocket(`${scheme}://${location.host}/api/tab?mark=${encodeURIComponent(mark)}`));
+  const made = (socket = new WebSocket(`${scheme}://${location.host}/api/tab?${new URLSearchParams({ mark, key: key() })}`));
   made.onopen = () => {
     failures = 0;
     line.value = { ...line.value, up: true, since: Date.now() };
@@ -141,7 +142,7 @@ function connect() {
 
 /** Browsers do not say why a connection was refused: the manager does. */
 export async function logIn() {
-  const answer = await fetch("/api/who").catch(() => null);
+  const answer = await fetchWithKey("/api/who").catch(() => null);
   if (!answer?.ok) {
     retry = setTimeout(logIn, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
     return;
@@ -186,13 +187,13 @@ export function stream(ask, take) {
 }
 
 const post = (path, body) =>
-  fetch(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+  fetchWithKey(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
 
 /** The answer's JSON; throws an Error with the manager's words. */
 export async function ask(path, body) {
   let answer;
   try {
-    answer = await (body ? post(path, body) : fetch(path));
+    answer = await (body ? post(path, body) : fetchWithKey(path));
   } catch {
     throw new Error("The manager does not answer. The change may or may not have been made.");
   }

@@ -177,3 +177,20 @@ async def test_scripts_may_be_kept_for_good_and_documents_may_not() -> None:
             assert answer.status == 200
             assert "immutable" in answer.headers["Cache-Control"]
             assert answer.headers["Content-Type"].startswith("text/javascript")
+
+
+async def test_a_tokens_cookie_works_on_every_manager_for_scripts_and_with_its_key_for_pages() -> None:
+    token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"secret").digest())
+    key, login = {"Swarmlet-Key": "1-2-3"}, {"secret": "secret"}
+    async with the_pages(a_cluster()) as one, the_pages(desk=one.desk) as two:
+        await one.desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+        await one.post("/api/login", login, **key)
+        (cookie,) = one.client.session.cookie_jar
+        name = f"swarmlet-{two.client.port}"
+
+        assert (await two.get("/api/who", Cookie=f"{name}={cookie.value}", **key))[1]["name"] == "ann"
+        assert (await two.get("/api/who", Cookie=f"{name}={cookie.value}"))[1] is None
+        assert (await two.get("/api/who", Cookie=f"{name}=encrypted.\u00e4", **key))[1] is None
+        assert (await two.get("/api/who", Cookie=f"{name}=secret"))[1]["name"] == "ann"
+        status, refusal = await two.post("/api/login", login, **{"Sec-Fetch-Site": "same-origin"})
+        assert status == 400 and "reload it" in refusal["error"]

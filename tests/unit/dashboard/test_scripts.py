@@ -18,6 +18,7 @@ pytestmark = pytest.mark.skipif(shutil.which("node") is None, reason="needs node
 
 BROWSER = """
 globalThis.location = new URL("http://one/nodes");
+globalThis.localStorage = { getItem: () => "a key" };
 globalThis.addEventListener = () => {};
 globalThis.fetch = async () => ({ ok: true, json: async () => ({ name: "ann" }) });
 globalThis.WebSocket = class { constructor() { globalThis.tab = this; } };
