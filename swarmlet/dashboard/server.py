@@ -10,7 +10,7 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -35,6 +35,8 @@ DEFAULT_ADDRESS: Final = "127.0.0.1:8377"
 _STOP_SECONDS: Final = 0.2
 _RENEW_SECONDS: Final = 24 * 3600.0
 """After that files are read again, which others may renew."""
+_PROVISIONAL_SECONDS: Final = 1.0
+"""The pause between looks for a certificate that replaces a provisional one."""
 
 log = structlog.get_logger(__name__)
 
@@ -53,8 +55,8 @@ class Certificate:
         return split_certificates(self.chain_pem)[0].fingerprint(SHA256()).hex(":").upper()
 
 
-GetCertificate = Callable[[], Certificate]
-"""May block. Raises SwarmletError."""
+GetCertificate = Callable[[], Awaitable[Certificate]]
+"""Raises SwarmletError."""
 
 
 class Dashboard:
@@ -153,14 +155,15 @@ class Dashboard:
         """New connections have the certificate of now."""
         if self._get_certificate is None:
             raise FailedPrecondition("the dashboard needs a certificate to be served to other hosts")
-        found = await asyncio.to_thread(self._get_certificate)
+        found = await self._get_certificate()
         if found != self._certificate:
             await asyncio.to_thread(_load, self._context, found)
             self._certificate = found
 
     async def _renew(self) -> None:
         while True:
-            await asyncio.sleep(_RENEW_SECONDS)
+            is_provisional = self._certificate is not None and self._certificate.is_provisional
+            await asyncio.sleep(_PROVISIONAL_SECONDS if is_provisional else _RENEW_SECONDS)
             try:
                 await self._certify()
             except SwarmletError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -12,7 +12,7 @@ from cryptography import x509
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.ca.root import PAGES_LIFETIME, RootCA, split_certificates
-from swarmlet.dashboard.server import Certificate, Dashboard
+from swarmlet.dashboard.server import Certificate, Dashboard, GetCertificate
 from swarmlet.node.config import DaemonConfig
 
 if TYPE_CHECKING:
@@ -79,31 +79,30 @@ def _names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
     return tuple(names.get_values_for_type(x509.DNSName))
 
 
-def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> Callable[[], Certificate]:
+def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> GetCertificate:
     """Returns the user's certificate, read anew each time, or one signed by the swarm's root."""
     signed: Certificate | None = None
     signed_at = datetime.min.replace(tzinfo=UTC)
 
-    def current() -> Certificate:
+    async def current() -> Certificate:
         nonlocal signed, signed_at
         if config.dashboard_cert:
-            return _given(config.dashboard_cert, config.dashboard_key)
-        now = datetime.now(UTC)
-        if signed is None or signed.is_provisional or now - signed_at > PAGES_LIFETIME / 2:
-            signed, signed_at = _signed(owner, names, now), now
+            return await asyncio.to_thread(_given, config.dashboard_cert, config.dashboard_key)
+        now, cluster = datetime.now(UTC), _cluster(owner)
+        if signed is None or (signed.is_provisional and cluster) or now - signed_at > PAGES_LIFETIME / 2:
+            # Only the event loop may read the daemon's state.
+            known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
+            signed, signed_at = await asyncio.to_thread(_signed, cluster, known, now), now
         return signed
 
     return current
 
 
-def _signed(owner: Owner, names: tuple[str, ...], now: datetime) -> Certificate:
-    cluster = _cluster(owner)
+def _signed(cluster: pb.Cluster | None, names: list[str], now: datetime) -> Certificate:
     if cluster is None:
         # There is nothing to show yet, but visitors are told why.
         root = RootCA.create(now)
     else:
         root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
-    address = owner.info().node_addr
-    known = dict.fromkeys([owner.hostname, "localhost", "127.0.0.1", *([address] if address else []), *names])
-    chain, key = root.sign_pages([*known], now)
+    chain, key = root.sign_pages([*dict.fromkeys(filter(None, names))], now)
     return Certificate(chain, key, is_provisional=cluster is None)

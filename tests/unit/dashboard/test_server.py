@@ -72,7 +72,7 @@ async def test_it_is_served_with_a_certificate_that_the_swarm_vouches_for(port: 
     dashboard = Dashboard(
         FakeNode(make_desk()),
         address=f"127.0.0.1:{port}",
-        certificate=lambda: certificate,
+        certificate=lambda: asyncio.sleep(0, certificate),
         is_always_certified=True,
     )
     await dashboard.start()
@@ -117,7 +117,7 @@ async def test_a_certificate_that_is_none_is_refused(port: int) -> None:
     dashboard = Dashboard(
         FakeNode(make_desk()),
         address=f"127.0.0.1:{port}",
-        certificate=lambda: nonsense,
+        certificate=lambda: asyncio.sleep(0, nonsense),
         is_always_certified=True,
     )
     with pytest.raises(FailedPrecondition, match="certificate cannot be used"):
@@ -127,15 +127,15 @@ async def test_a_certificate_that_is_none_is_refused(port: int) -> None:
 
 async def test_a_renewed_certificate_without_its_key_does_not_end_the_service(port: int, monkeypatch) -> None:
     monkeypatch.setattr(server, "_RENEW_SECONDS", 0.01)
-    root, loop, has_tried = RootCA.create(datetime.now(UTC)), asyncio.get_running_loop(), asyncio.Event()
+    root, has_tried = RootCA.create(datetime.now(UTC)), asyncio.Event()
     (chain, key), (renewed, _) = [root.sign_pages(["localhost"], datetime.now(UTC)) for _ in range(2)]
     asked = 0
 
-    def current() -> Certificate:
+    async def current() -> Certificate:
         nonlocal asked
         asked += 1
         if asked > 2:
-            loop.call_soon_threadsafe(has_tried.set)
+            has_tried.set()
         return Certificate(chain if asked == 1 else renewed, key)
 
     dashboard = Dashboard(

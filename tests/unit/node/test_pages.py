@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -27,6 +28,7 @@ class Owner:
     hostname: str = "one"
 
     def info(self) -> pb.SwarmInfoResponse:
+        asyncio.get_running_loop()  # The daemon's needs it too.
         return pb.SwarmInfoResponse(node_addr="192.0.2.7")
 
 
@@ -53,21 +55,22 @@ def names_in(chain_pem: bytes, directory: Path) -> set[str]:
     return {name for _, name in found["subjectAltName"]}
 
 
-def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
+async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
     owner = Owner()
     current = pages._certificates(config, owner, config.dashboard_names)
-    assert current().is_provisional
+    assert (await current()).is_provisional
+    assert await current() is await current()
 
     owner.swarm = a_manager()
-    found = current()
+    found = await current()
 
     assert not found.is_provisional
     assert found.chain_pem.endswith(ROOT.certificate_pem)
     assert {"one", "localhost", "192.0.2.7", "swarm.example.com"} <= names_in(found.chain_pem, tmp_path)
-    assert current() is found
+    assert await current() is found
 
 
-def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tmp_path: Path) -> None:
+async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tmp_path: Path) -> None:
     certificate, key = ROOT.sign_pages(["pages.example.com"], datetime.now(UTC))
     file = tmp_path / "own.pem"
     file.write_bytes(certificate + key)
@@ -76,7 +79,7 @@ def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tm
     dashboard = pages.make_dashboard(config, Owner())
 
     assert dashboard._names == ("one", "swarm.example.com", "pages.example.com")
-    assert pages._certificates(config, Owner(), ())().chain_pem == certificate + key
+    assert (await pages._certificates(config, Owner(), ())()).chain_pem == certificate + key
 
 
 def test_a_file_that_is_missing_or_no_certificate_keeps_the_daemon_from_starting(
