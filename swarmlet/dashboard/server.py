@@ -95,7 +95,10 @@ class Dashboard:
     async def start(self) -> None:
         """Raises InvalidArgument or FailedPrecondition for an address that cannot be served."""
         if self._address not in ("", NOWHERE):
-            await self._serve()
+            # The local socket is served already, so somebody may have asked for a link.
+            async with self._starting:
+                if self._doorkeeper is None:
+                    await self._serve()
 
     async def stop(self) -> None:
         await cancel(self._renewing)
