@@ -37,11 +37,16 @@ class MajorityLostMeanwhile(UnknownOutcome):
 
 def is_certainly_lost(agreement: Agreement) -> bool:
     """Whether a majority has been unreachable for so long that waiting for it is pointless."""
+    return lost_seconds(agreement) >= CERTAIN_SECONDS
+
+
+def lost_seconds(agreement: Agreement) -> float:
+    """For how long a majority has been unreachable; 0 if it is not."""
     if not agreement.members:
-        return False  # A new manager that does not know the members yet.
+        return 0.0  # A new manager that does not know the members yet.
     lost = sorted(agreement.unreachable().values(), reverse=True)
     enough = len(agreement.members) - _quorum(agreement.members) + 1
-    return agreement.leader is None and len(lost) >= enough and lost[enough - 1] >= CERTAIN_SECONDS
+    return lost[enough - 1] if agreement.leader is None and len(lost) >= enough else 0.0
 
 
 def no_leader(

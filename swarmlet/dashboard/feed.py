@@ -97,7 +97,7 @@ class Feed(WhileWanted):
 
     def _forget(self) -> None:
         self._era, self._snapshot = "", None
-        self._picture = Picture()
+        self._picture, self._lost_since = Picture(), 0.0
         self._frames.clear()
 
     async def _run(self) -> None:
@@ -136,8 +136,8 @@ class Feed(WhileWanted):
 
     async def _standing(self) -> Row:
         info = self._node.info()
-        now = round(time.time(), 1)
-        self._lost_since = 0.0 if info.leader_id else self._lost_since or now
+        since = round(time.time() - info.majority_lost_seconds, 1)
+        self._lost_since = 0.0 if info.leader_id else self._lost_since or since
         managers = [
             {
                 "id": node.id,

@@ -139,7 +139,7 @@ class Picture:
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)
-        found = problems.service_problem(service, health, now)
+        found = problems.service_problem(service, health, now, self._rows["node"])
         before = self._service_problems.pop(service_id, None)
         if found is not None:
             # What fails again and again does so since the first time.

@@ -7,7 +7,7 @@ problem.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +23,8 @@ FAILURE_SECONDS: Final = 300.0
 """How long a task's failure counts as a problem of a service that runs again."""
 ROLLBACK_SECONDS: Final = 24 * 3600.0
 """How long a rolled-back update counts as a problem."""
+SUSPECT_SECONDS: Final = 3600.0
+"""How long after its end an update is blamed for tasks that fail."""
 _FAILURES_MIN: Final = 3
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
@@ -47,6 +49,12 @@ class Health:
     reason_at: float = 0
     waiting_since: float = 0
     """When the oldest task that does not run yet was created; 0 if there is none."""
+    unplaced: int = 0
+    """Tasks that wait for a node."""
+    placed_since_update: bool = False
+    """Whether a task that was created since the last update began has got a node."""
+    left_on: set[str] = field(default_factory=set)
+    """Nodes that have not reported the end of a task that was replaced."""
 
     def row(self) -> Row:
         return {
@@ -89,6 +97,12 @@ def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
         is_wanted = task.get("desired", "new") not in _TO_GO
         if is_wanted or (is_job and state in _FAILED):
             slots.add(slot)
+        if "node" not in task:
+            health.unplaced += is_wanted
+        elif task["created"] >= service["update"]["started"]:
+            health.placed_since_update = True
+        if state == "running" and not is_wanted:
+            health.left_on.add(task.get("node", ""))
         if is_job and state == "complete":
             completed.add(slot)
             continue
@@ -114,12 +128,33 @@ def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
     return health
 
 
-def service_problem(service: Row, health: Health, now: float) -> Problem | None:
+def is_update_to_blame(service: Row, health: Health, now: float) -> bool:
+    """Whether the last update probably caused the service's problem, so that a rollback would end it."""
+    update = service["update"]
+    if not service["tasksChanged"]:
+        return False
+    if health.unplaced and health.placed_since_update and health.left_on:
+        # The new spec had a node, which was lost.
+        return False
+    if update["state"] in ("updating", "paused"):
+        return True
+    if update["state"] != "completed" or now - update["completed"] > SUSPECT_SECONDS:
+        return False
+    return not health.placed_since_update if health.unplaced else health.failed > 0
+
+
+def service_problem(
+    service: Row, health: Health, now: float, nodes: Mapping[str, Row] | None = None
+) -> Problem | None:
     name, update = service["name"], service["update"]
-    facts = {"undo": service["undo"], "task": health.reason_task}
+    facts = {"undo": is_update_to_blame(service, health, now), "task": health.reason_task}
+    left_on = [nodes[each] for each in health.left_on if each in nodes] if nodes and health.unplaced else []
+    down = sorted(node["name"] for node in left_on if node["state"] == "down")
 
     def problem(severity: str, title: str, since: float, reason: str = "") -> Problem:
         said = [reason] if reason else []
+        if down:
+            said.append(f"It waits for {', '.join(down)} to come back, or for another node that can run it.")
         if health.reason and health.reason not in reason:
             said.append(health.reason)
         return Problem(

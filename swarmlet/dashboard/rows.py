@@ -61,6 +61,7 @@ def service_row(service: pb.Service) -> Row:
         "version": service.spec_version.index,
         "before": service.previous_spec.task_template.container_spec.image,
         "undo": service.HasField("previous_spec"),
+        "tasksChanged": service.HasField("previous_spec") and service.previous_spec.task_template != template,
         "update": {
             "state": word_of(pb.UpdateState, update.state),
             "message": update.message,

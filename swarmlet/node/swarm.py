@@ -26,7 +26,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.peers import Dialer
-from swarmlet.control.majority import CERTAIN_SECONDS
+from swarmlet.control.majority import CERTAIN_SECONDS, lost_seconds
 from swarmlet.node.advertise import address_from_here
 from swarmlet.node.cautions import no_answer, way_back
 from swarmlet.node.config import DaemonConfig
@@ -180,6 +180,7 @@ class SwarmNode:
             leader = self.manager.raft.leader
             response.leader_id = leader.node_id if leader is not None else ""
             response.feature_level = self.manager.store.view.feature_level
+            response.majority_lost_seconds = lost_seconds(self.manager.raft)
             if leader is None:
                 response.warnings.extend(filter(None, [self.manager.no_leader().message, self._shut_out()]))
         else:

@@ -20,7 +20,7 @@ from swarmlet.api import pb
 from swarmlet.dashboard import doorkeeper, feed, tab
 from tests.browser.chromium import WAIT_SECONDS_MAX, Browser, Page
 from tests.browser.conftest import following
-from tests.builders import a_cluster, a_node, a_service
+from tests.builders import a_cluster, a_node, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeAgreement, make_desk, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
 
@@ -282,3 +282,17 @@ async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_i
             await page.go(f"{pages.origin}/services")
             await page.sees("Only with problems")
             await check_cookie_of("joe, viewer")
+
+
+async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(browser: Browser) -> None:
+    service, one, two = a_service("web"), a_node("one"), a_node("two")
+    rejected, running = (a_task(service, 1, id=f"on-{node.id}", node_id=node.id) for node in (one, two))
+    rejected.desired_state, rejected.status.state = pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_REJECTED
+    rejected.status.err = "no such image"
+    running.status.state = pb.TASK_STATE_RUNNING
+    async with the_pages(a_cluster(), service, one, two, rejected, running) as pages:
+        async with visiting(browser, pages) as page:
+            await page.go(f"{pages.origin}/nodes/{one.id}")
+            await page.sees("No task runs here")
+            await page.click("Show 1 task that ended")
+            await page.sees("no such image")

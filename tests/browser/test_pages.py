@@ -251,7 +251,7 @@ async def test_a_broken_image_is_found_and_rolled_back_in_four_clicks(
         await page.click("The update of api is paused")
         await page.until("document.querySelector('[role=log]')?.innerText.includes('line 12')")
         await page.click("Roll back")
-        await page.sees("api:1")
+        await page.sees("+ Image: api:1")
         await page.click("Roll back", within="dialog")
         await page.sees("2 of 2")
         assert page.clicks <= 4
@@ -266,9 +266,14 @@ async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_
     lab.create("db", "db:1", "sleep", "3600", replicas=3)
     async with visiting(browser, lab) as page:
         await page.sees("All is well")
+        lab.create("pinned", "db:1", "sleep", "3600")
+        pin = ("--update-monitor", "1s", "--constraint-add", "node.hostname==manager3")
+        lab.swarmlet("service", "update", *pin, "pinned")
 
         lab.lab("kill", "manager3")
 
+        await page.sees("It waits for manager3 to come back")
+        assert "Roll back" not in await page.run("document.querySelector('.problems').innerText")
         await page.sees("Node manager3 is down")
         await page.click("Node manager3 is down")
         await page.sees("Its daemon does not respond")

@@ -2110,6 +2110,7 @@ class SwarmInfoResponse(_message.Message):
     NETWORK_REPAIRS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SESSION_TRANSPORT_FIELD_NUMBER: _builtins.int
+    MAJORITY_LOST_SECONDS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_addr: _builtins.str
     local_node_state: Global___LocalNodeState.ValueType
@@ -2126,6 +2127,8 @@ class SwarmInfoResponse(_message.Message):
     """The swarm's, as this manager knows it; 0 on workers."""
     session_transport: _builtins.str
     """What carries this node's session with the leader: "grpc" or "stream"; empty while it has none."""
+    majority_lost_seconds: _builtins.float
+    """For how long this manager has not reached a majority of the managers; 0 while it does."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.ManagerAddress]: ...
     @_builtins.property
@@ -2157,10 +2160,11 @@ class SwarmInfoResponse(_message.Message):
         network_repairs: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         feature_level: _builtins.int = ...,
         session_transport: _builtins.str = ...,
+        majority_lost_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "runtime", b"runtime", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "runtime", b"runtime", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

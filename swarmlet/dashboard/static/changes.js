@@ -1,7 +1,7 @@
 // What can be changed, each shown with the command line that does the same.
 
 import { html, signal, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, me, standing } from "./state.js";
+import { ask, me, problems, standing } from "./state.js";
 import { go, image } from "./parts.js";
 
 /** Only operators may change something, and only while there is a leader. */
@@ -98,6 +98,7 @@ const simple = (verb, noun, row, title, text, more = {}) =>
     text,
     verb: more.verb ?? title.split(" ")[0],
     danger: more.danger,
+    difference: more.difference,
     body: () => ({ do: `${noun} ${verb}`, id: more.id ?? row.id, ...more.body }),
     command: () => [noun, verb, ...(more.flags ?? []), row.name],
     then: more.then,
@@ -109,17 +110,29 @@ export const restart = (service) =>
 export const rebalance = (service) =>
   simple("rebalance", "service", service, `Rebalance ${service.name}`, "Tasks move from nodes that have more of them to nodes that have fewer, one after the other.");
 
-export const rollBack = (service) =>
-  simple(
-    "rollback",
-    "service",
-    service,
-    `Roll back ${service.name}`,
-    service.before && service.before !== service.image
-      ? html`Its tasks run <code>${image(service.before)}</code> again instead of <code>${image(service.image)}</code>.`
-      : "It gets back the settings from before its last update.",
-    { verb: "Roll back" },
-  );
+/** A line for each value in Docker's JSON, and for each item of a list whose order does not matter. */
+function settings(value, path = []) {
+  const isList = Array.isArray(value);
+  if (value && typeof value === "object" && !isList) return Object.entries(value).flatMap(([name, item]) => settings(item, [...path, name]));
+  const name = path.join(".").replace(/^TaskTemplate\.(ContainerSpec\.)?/, "");
+  const items = isList && !/(Command|Args|Test)$/.test(name) ? value : [value];
+  return items.map((item) => `${name}: ${typeof item === "string" ? item : JSON.stringify(item)}`);
+}
+
+export async function rollBack(service) {
+  const found = await ask(`/api/inspect/service/${service.id}`).catch((error) => tell(error.message, true));
+  if (!found) return;
+  const [now, before] = [found.Spec, found.PreviousSpec ?? found.Spec].map((spec) => new Set(settings(spec)));
+  const only = (lines, others, sign) => [...lines].filter((line) => !others.has(line)).map((line) => [sign, line]);
+  const nameOf = ([, line]) => line.split(": ", 1)[0];
+  const difference = [...only(now, before, "-"), ...only(before, now, "+")].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
+  const problem = problems.value.find((each) => each.id === service.id);
+  const doubt = problem && !problem.facts?.undo ? " That update does not seem to be the cause of its problem." : "";
+  simple("rollback", "service", service, `Roll back ${service.name}`, `It gets back the settings from before its last update.${doubt}`, {
+    verb: "Roll back",
+    difference,
+  });
+}
 
 export const removeService = (service) =>
   simple("rm", "service", service, `Remove ${service.name}`, "Its tasks are stopped. This cannot be undone.", {
@@ -223,6 +236,9 @@ function Dialog({ asked }) {
     <form onSubmit=${submit}>
       <h2 id="change">${asked.title}</h2>
       ${asked.text && html`<p>${asked.text}</p>`}
+      ${asked.difference?.length > 0 && html`<pre class="diff" tabindex="0">${asked.difference.map(
+        ([sign, line]) => html`<${sign === "-" ? "del" : "ins"}>${`${sign} ${line}\n`}<//>`,
+      )}</pre>`}
       ${fields.map(([key, label, type, , note]) => {
         const set = (event) => setValues({ ...values, [key]: event.target.value });
         return html`<label><span>${label}</span>

@@ -21,7 +21,24 @@ const ROLLOUT = {
 /** Whether a person would call it news: tasks come and go by themselves all the time. */
 const isNews = ({ type, action, facts }) => type !== "container" || (action === "die" && facts.error);
 
-function said({ type, action, facts }) {
+const MANAGER = { reachable: "reachable as a manager", unreachable: "unreachable as a manager" };
+
+/** Under the same tag, the digests say what has changed. */
+function imageChange(before, after) {
+  if (image(before) !== image(after)) return `image ${image(before)} → ${image(after)}`;
+  const digest = (name) => name.match(/@sha256:(.{12})/)?.[1] ?? "none";
+  return `image ${image(after)}, digest ${digest(before)} → ${digest(after)}`;
+}
+
+function change(what, before, after) {
+  if (what === "image" && before) return imageChange(before, after);
+  if (what === "updatestate") return ROLLOUT[after] ?? after;
+  if (what === "leader") return after === "true" ? "became the leader" : before && "no longer the leader";
+  if (what === "reachability") return MANAGER[after];
+  return (before ? `${what} ${before} → ${after}` : `${what} ${after}`).replaceAll("_", " ");
+}
+
+export function said({ type, action, facts }) {
   if (type === "container") {
     const name = facts["com.docker.swarm.service.name"] ?? "";
     if (action !== "die") return [name, `task ${action}`, "off"];
@@ -29,13 +46,9 @@ function said({ type, action, facts }) {
   }
   const changes = Object.keys(facts)
     .filter((key) => key.endsWith(".new"))
-    .map((key) => {
-      const what = key.slice(0, -4);
-      const [before, after] = [facts[`${what}.old`], facts[key]].map((text) => (what === "image" ? image(text) : text)?.replaceAll("_", " "));
-      if (what === "updatestate") return ROLLOUT[facts[key]] ?? after;
-      return before ? `${what} ${before} → ${after}` : `${what} ${after}`;
-    });
-  const isBad = /(down|unreachable|paused)$/m.test(changes.join("\n"));
+    .map((key) => change(key.slice(0, -4), facts[key.replace(/new$/, "old")], facts[key]))
+    .filter(Boolean);
+  const isBad = /(down|paused)$|^unreachable/m.test(changes.join("\n"));
   const detail = action === "update" && changes.length ? changes.join(", ") : (DONE[action] ?? action);
   return [facts.name, detail, isBad ? "warn" : action === "remove" ? "off" : "ok"];
 }

@@ -26,7 +26,7 @@ function Problem({ of }) {
     </div>
     <div class="actions">
       ${service && html`<a class="button" href="/logs?of=${encodeURIComponent(service.name)}">Logs</a>
-        ${service.undo && html`<${Do} kind="primary" act=${() => rollBack(service)}>Roll back<//>`}`}
+        ${of.facts?.undo && html`<${Do} kind="primary" act=${() => rollBack(service)}>Roll back<//>`}`}
       ${node && of.kind === "node" && node.availability === "active" && html`<${Do} act=${() => setAvailability(node, "drain")}>Drain<//>`}
     </div>
   </li>`;
@@ -46,10 +46,11 @@ function Facts() {
   const cpus = nodes.reduce((sum, row) => sum + row.cpus, 0);
   const memory = nodes.reduce((sum, row) => sum + row.memory, 0);
   const [cpu, used] = Object.values(use?.nodes ?? {}).reduce(([a, b], [c, d]) => [a + c, b + d], [0, 0]);
+  const when = standing.value?.leader ? "" : ", when last known";
   return html`<div class="figures">
-    <${Fact} to="/services" name="Services" value="${well} of ${services.length}" note="have all their tasks" />
-    <${Fact} to="/map" name="Tasks" value=${running} note="running" />
-    <${Fact} to="/nodes" name="Nodes" value="${ready} of ${nodes.length}" note="ready" />
+    <${Fact} to="/services" name="Services" value="${well} of ${services.length}" note=${when ? `had all their tasks${when}` : "have all their tasks"} />
+    <${Fact} to="/map" name="Tasks" value=${running} note="running${when}" />
+    <${Fact} to="/nodes" name="Nodes" value="${ready} of ${nodes.length}" note="ready${when}" />
     <${Fact} to="/nodes?filter=manager" name="Managers" value="${managers.filter((each) => each.reachable).length} of ${managers.length}"
       note=${standing.value?.leader ? `led by ${nameOf("node", standing.value.leader)}` : "without a leader"} />
     <${Fact} to="/nodes" name="Tasks use" value=${used || !running ? `${Math.round(cpu / cpus) || 0} %` : "…"}

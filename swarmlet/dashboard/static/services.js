@@ -28,6 +28,13 @@ export function UpdateState({ row }) {
   return html`<span>${state.replaceAll("_", " ")}</span>`;
 }
 
+/** The message of an update says either its state in other words, or why it is being rolled back. */
+function UpdateMessage({ state, message }) {
+  const text = { updating: "in progress", rollback_started: "being rolled back", rollback_completed: "rolled back" }[state];
+  const isReason = !/^(update|rollback) (in progress|completed)$/.test(message);
+  return html`${text ?? state.replaceAll("_", " ")} <span class="quiet">${isReason && message}</span>`;
+}
+
 const ports = (row) =>
   row.ports.map((port) => `${port.published || ""}${port.published ? "→" : ""}${port.target}${port.protocol === "tcp" ? "" : `/${port.protocol}`}`).join(", ");
 
@@ -91,8 +98,11 @@ export function TaskTable({ of, rows, by }) {
   }
   const name = (task) => `${task.name}.${task.slot || nameOf("node", task.node)}`;
   const sorted = [...slots].map(([id, [task, ...before]]) => ({ id, task, before, name: name(task) })).sort(byName);
+  // A node's own tasks do not show that their slot has moved on to another node.
+  const hasMoved = (task) =>
+    by === "node" && task.slot && [...tasksOf("service", task.service).rows.values()].some((each) => each.slot === task.slot && each.state === "running" && !isGone(each));
   // What has ended well and is followed by nothing is history, such as all that a drained node had.
-  const hasEnded = ({ task }) => isGone(task) && task.state !== "running" && !task.error;
+  const hasEnded = ({ task }) => isGone(task) && task.state !== "running" && (!task.error || hasMoved(task));
   const ended = sorted.filter(hasEnded);
   const found = showsEnded ? sorted : sorted.filter((row) => !hasEnded(row));
   const toggle = (id) => {
@@ -168,7 +178,7 @@ export function Service({ name }) {
   const files = (kind) => row[`${kind}s`].map((id) => nameOf(kind, id)).join(", ");
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
-        ${row.undo && html`<${Do} act=${() => rollBack(row)} kind=${found ? "primary" : ""}>Roll back<//>`}
+        ${row.undo && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
         ${row.replicas != null && html`<${Do} act=${() => scale(row)}>Scale<//>`}
         <${Do} act=${() => update(row)}>Update<//>
         <${Do} act=${() => restart(row)}>Restart<//>
@@ -189,7 +199,7 @@ export function Service({ name }) {
       ["Schedule", row.schedule],
       ["Next run", row.nextRun > 0 && clock(row.nextRun)],
       ["Autoscaler", row.autoscale],
-      ["Update", !found && row.update.state && html`${row.update.state.replaceAll("_", " ")} <span class="quiet">${row.update.message}</span>`],
+      ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncGenerator
 from typing import Any
 
@@ -209,3 +210,13 @@ async def test_what_makes_no_sense_ends_the_tab_and_nothing_else() -> None:
                 while not open_tab.socket.closed:
                     await open_tab.socket.receive()
                 assert open_tab.socket.close_code == 1008, nonsense
+
+
+async def test_a_page_that_is_opened_later_is_told_since_when_the_majority_is_lost(monkeypatch) -> None:
+    async with the_pages() as pages:
+        monkeypatch.setattr(pages.node, "info", lambda: pb.SwarmInfoResponse(majority_lost_seconds=600))
+        await pages.log_in()
+        async with pages.tab() as opened:
+            standing = (await opened.until("standing"))["standing"]
+
+    assert 0 < standing["lost"] < time.time() - 599

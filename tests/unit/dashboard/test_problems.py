@@ -172,3 +172,69 @@ def test_without_a_majority_the_way_out_comes_first() -> None:
     (found,) = manager_problems(standing, {}, ())
 
     assert (found.severity, found.reason) == (CRITICAL, "2 of 3 managers are unreachable; bring one back")
+
+
+def an_updated_service(state: pb.UpdateState.ValueType, *, ago: float = 120) -> pb.Service:
+    service = a_service("db")
+    service.previous_spec.CopyFrom(service.spec)
+    service.spec.task_template.placement.constraints.append("node.labels.db==here")
+    service.update_status.state = state
+    service.update_status.started_at.FromDatetime(NOW - timedelta(seconds=ago + 10))
+    service.update_status.completed_at.FromDatetime(NOW - timedelta(seconds=ago))
+    return service
+
+
+def offers_rollback(service: pb.Service, *tasks: dict[str, Any]) -> bool:
+    row = service_row(service)
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+    assert found is not None
+    return bool(found.facts["undo"])
+
+
+def an_unplaced_row(service: pb.Service) -> dict[str, Any]:
+    row = a_row(service, "pending", error="no suitable node")
+    del row["node"]
+    return row
+
+
+@pytest.mark.parametrize("state", [pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_UPDATING])
+def test_a_service_whose_node_is_down_waits_for_it_and_is_not_to_be_rolled_back(
+    state: pb.UpdateState.ValueType,
+) -> None:
+    service = an_updated_service(state)
+    row, nodes = service_row(service), {"one": node_row(a_node("manager1", state=pb.NODE_STATE_DOWN))}
+    tasks = [a_row(service, "running", desired="shutdown", ago=125), an_unplaced_row(service)]
+
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS, nodes)
+
+    assert found is not None and not found.facts["undo"]
+    assert found.reason.startswith("It waits for manager1 to come back")
+
+
+@pytest.mark.parametrize(
+    ("state", "ago", "is_offered"),
+    [
+        (pb.UPDATE_STATE_PAUSED, 10**6, True),
+        (pb.UPDATE_STATE_UPDATING, 1, True),
+        (pb.UPDATE_STATE_COMPLETED, 120, True),
+        (pb.UPDATE_STATE_COMPLETED, 10**6, False),
+        (pb.UPDATE_STATE_ROLLBACK_PAUSED, 1, False),
+        (pb.UPDATE_STATE_ROLLBACK_COMPLETED, 1, False),
+    ],
+)
+def test_failing_tasks_are_blamed_on_a_recent_update_only(
+    state: pb.UpdateState.ValueType, ago: float, is_offered: bool
+) -> None:
+    service = an_updated_service(state, ago=ago)
+    failed = a_row(service, "failed", error="exit 1", desired="shutdown")
+
+    assert offers_rollback(service, failed) == is_offered
+    # Scaling, for example.
+    service.previous_spec.task_template.CopyFrom(service.spec.task_template)
+    assert not offers_rollback(service, failed)
+
+
+def test_an_update_whose_tasks_never_found_a_node_is_blamed() -> None:
+    service = an_updated_service(pb.UPDATE_STATE_COMPLETED)
+
+    assert offers_rollback(service, an_unplaced_row(service))

@@ -70,3 +70,40 @@ def test_a_services_variables_are_set_as_they_are_meant(tmp_path: Path) -> None:
     assert shown == "OLD=1\nGONE=1"
     assert (body["set"], body["remove"]) == ({"NEW": "a = b"}, ["GONE"])
     assert command == ["--env-add", "NEW=a = b", "--env-rm", "GONE", "web"]
+
+
+def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
+    script = """
+        const spec = (Env, Placement) => ({ TaskTemplate: { ContainerSpec: { Env }, Placement } });
+        const Spec = spec(["A=1", "B=new"], { Constraints: ["node.labels.db==here"] });
+        const found = { Spec, PreviousSpec: spec(["A=1", "B=old"], {}) };
+        globalThis.fetch = async () => ({ ok: true, json: async () => found });
+        const changes = await import("./static/changes.js");
+        await changes.rollBack({ id: "s1", name: "db" });
+        console.log(JSON.stringify(changes.ChangeDialog().props.asked.difference));
+    """
+
+    assert run_in_page(tmp_path, script) == [
+        ["-", "Env: B=new"],
+        ["+", "Env: B=old"],
+        ["-", "Placement.Constraints: node.labels.db==here"],
+    ]
+
+
+def test_events_say_in_words_what_has_changed(tmp_path: Path) -> None:
+    changes = [
+        {"image.old": f"my_app:1@sha256:{'a' * 64}", "image.new": f"my_app:1@sha256:{'b' * 64}"},
+        {"leader.new": "false", "reachability.new": "reachable"},
+        {"leader.old": "true", "leader.new": "false", "reachability.new": "unreachable"},
+    ]
+    script = f"""
+        const {{ said }} = await import("./static/events.js");
+        const texts = {json.dumps(changes)}.map((facts) => said({{ action: "update", facts }}).slice(1));
+        console.log(JSON.stringify(texts));
+    """
+
+    assert run_in_page(tmp_path, script) == [
+        ["image my_app:1, digest aaaaaaaaaaaa → bbbbbbbbbbbb", "ok"],
+        ["reachable as a manager", "ok"],
+        ["no longer the leader, unreachable as a manager", "warn"],
+    ]
