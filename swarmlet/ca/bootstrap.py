@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 import ssl
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
@@ -67,6 +68,8 @@ _CONTENT_TYPE = "application/x-protobuf"
 # Clients that have sent no request by then are disconnected.
 _CONNECTION_SECONDS = 30.0
 # Long enough for a first packet that was lost.
+_REFUSALS_RETRIED = 8
+_RETRY_SECONDS = 0.25
 _CONNECT_SECONDS = 4.0
 # Guesses at a token: a burst per address, then one a second.
 _FAILURES_BURST = 10
@@ -250,7 +253,7 @@ class _Client:
         request: pb.IssueCertificateRequest | None = None,
     ) -> R:
         try:
-            connection = await connected(self._host, self._port, seconds_max=_CONNECT_SECONDS)
+            connection = await self._connect()
         except OSError as error:
             raise Unavailable(
                 f"cannot connect to the manager at {self._address}: {error.strerror or error}; "
@@ -286,6 +289,15 @@ class _Client:
             return response.FromString(answer.body)
         except DecodeError as error:
             raise self._not_a_manager() from error
+
+    async def _connect(self) -> socket.socket:
+        """Retries a refusal for a moment: a manager closes its ports while it restarts or recovers."""
+        for _ in range(_REFUSALS_RETRIED):
+            try:
+                return await connected(self._host, self._port, seconds_max=_CONNECT_SECONDS)
+            except ConnectionRefusedError:
+                await asyncio.sleep(_RETRY_SECONDS)
+        return await connected(self._host, self._port, seconds_max=_CONNECT_SECONDS)
 
     def _raised(self, code_name: str | None, body: bytes, secret: str) -> SwarmletError:
         code = next((c for c in grpc.StatusCode if c.name == code_name), None)

@@ -85,6 +85,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "system events": "--since 10m --filter type=container --filter event=die",
     "system info": "",
     "system prune": "--all --filter until=24h",
+    "system repair": "--reset",
     "system restore": "swarm.backup",
     "version": "--format '{{.Server.Version}}'",
 }

@@ -139,13 +139,16 @@ def restore(
     )
 
 
-@system.command("check")
-@state_dir_flag
-@click.option(
+_manager_unlock_key_flag = click.option(
     "--unlock-key-file",
     metavar="file",
     help="File that holds the unlock key of a manager with autolock (default: prompt or standard input)",
 )
+
+
+@system.command("check")
+@state_dir_flag
+@_manager_unlock_key_flag
 def check(state_dir: Path, unlock_key_file: str | None) -> int:
     """Verify the state directory of a daemon that is stopped; repair nothing"""
     from datetime import UTC, datetime
@@ -162,7 +165,35 @@ def check(state_dir: Path, unlock_key_file: str | None) -> int:
             click.echo(f"{finding.level}: {finding.text}")
     except OSError as error:
         raise CliError(f"cannot read {error.filename or state_dir}: {error.strerror}") from None
+    if is_damaged:
+        click.echo('To repair the log of a manager, see "swarmlet system repair --help".', err=True)
     return int(is_damaged)
+
+
+@system.command("repair")
+@state_dir_flag
+@BoolFlag.option("--reset", help="Start with an empty log, and get the state from the other managers again")
+@BoolFlag.option("--force-new-cluster", help="Continue as the only manager, with what is still readable")
+@_manager_unlock_key_flag
+def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_file: str | None) -> None:
+    """Replace the damaged log of a manager that is stopped
+
+    The node keeps its id and its tasks. The old files stay in the state directory.
+    """
+    from datetime import UTC, datetime
+
+    from swarmlet.cli.swarm_lock import read_unlock_key
+    from swarmlet.node import repair as repairs
+
+    if reset == force_new_cluster:
+        raise CliError(
+            "choose one: --reset if other managers have the swarm's state, --force-new-cluster if none has"
+        )
+    way = repairs.reset if reset else repairs.continue_alone
+    try:
+        click.echo(way(state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)))
+    except OSError as error:
+        raise CliError(f"cannot repair {error.filename or state_dir}: {error.strerror or error}") from None
 
 
 def _present_unlock_key(client: Client) -> bytes:

@@ -14,6 +14,8 @@ from swarmlet.store.tables import Tables
 
 CERTAIN_SECONDS = 10.0
 """After a majority has been unreachable for this long, calls no longer wait for it."""
+STALLED_SECONDS = 5.0
+"""Managers that reach each other elect a leader much sooner, if they can."""
 
 NO_LEADER = (
     "The swarm does not have a leader. It's possible that too few managers are online. "
@@ -25,6 +27,10 @@ OUTCOME_UNKNOWN = (
 
 
 _HERE = "on this manager"
+_NO_STATE = (
+    f"The log {_HERE} is empty, and only a leader can fill it: bring the other managers back, or, if they "
+    'are lost for good, run "swarmlet swarm leave --force" and "swarmlet system restore FILE"'
+)
 
 
 class MajorityLost(Unavailable):
@@ -67,10 +73,14 @@ def no_leader(
     if is_uncertain and not is_majority_lost:
         return UnknownOutcome(OUTCOME_UNKNOWN)
     text = f"{OUTCOME_UNKNOWN} {NO_LEADER}" if is_uncertain else NO_LEADER
-    if lost:
+    if not members:
+        text = f"{text} {_NO_STATE}"
+    elif not is_majority_lost and (why := _why_none_is_elected(agreement)):
+        text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
+    elif lost:
         text = f"{text} {_missing(members, lost, view)}; {_remedy(members, lost)}"
-        if is_told_elsewhere:
-            text = text.replace(_HERE, f"on manager {view.hostname(agreement.node_id)}")
+    if is_told_elsewhere:
+        text = text.replace(_HERE, f"on manager {view.hostname(agreement.node_id)}")
     if not is_majority_lost:
         return Unavailable(text)
     return MajorityLostMeanwhile(text) if is_uncertain else MajorityLost(text)
@@ -88,6 +98,21 @@ def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: 
     )
     verb = "is" if len(lost) == 1 else "are"
     return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(listed)})"
+
+
+def _why_none_is_elected(agreement: Agreement) -> str:
+    """For a majority that is reachable; empty while an election may just be under way."""
+    if agreement.leaderless_seconds < STALLED_SECONDS:
+        return ""
+    if agreement.missing_entries:
+        cause = f"the log {_HERE} lacks {agreement.missing_entries} acknowledged entries"
+    else:
+        cause = "the logs of some may lack acknowledged entries"
+    return (
+        f"those that answer have elected nobody for {span(agreement.leaderless_seconds)}: {cause}, and "
+        "such a manager waits for one that has them. Bring the last leader back; if it is lost for good, run "
+        '"swarmlet swarm init --force-new-cluster" on the manager with the newest data'
+    )
 
 
 def _remedy(members: Sequence[pb.RaftMember], lost: Mapping[str, float]) -> str:

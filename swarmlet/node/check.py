@@ -20,6 +20,7 @@ from swarmlet.ca.atrest import KeyRing
 from swarmlet.ca.identity import FILE_NAME, Identity
 from swarmlet.node.keys import Damaged, ManagerKeys, is_locked
 from swarmlet.node.statedir import Membership, StateDir
+from swarmlet.raft.directory import JOURNAL, SNAPSHOT, check_not_diverged, open_journal
 from swarmlet.raft.journal import Journal
 from swarmlet.raft.recovery import Replayed, replay
 from swarmlet.raft.snapshot import Snapshot, SnapshotFile, SnapshotReader
@@ -41,18 +42,19 @@ def examine(directory: Path, now: datetime, unlock_key: Callable[[], str] = lamb
     `unlock_key` is called if the keys of a manager are locked. Raises FailedPrecondition when the
     directory cannot be examined, and InvalidUnlockKey.
     """
-    if not directory.is_dir():
-        raise FailedPrecondition(f"there is no state directory {directory}; name it with --state-dir")
-    if not (directory / "lock").exists():
-        raise FailedPrecondition(f"{directory} is not the state directory of a swarmlet daemon")
-    state = _locked(directory)
+    state = stopped_state(directory)
     try:
         yield from _examine(state, now, unlock_key)
     finally:
         state.close()
 
 
-def _locked(directory: Path) -> StateDir:
+def stopped_state(directory: Path) -> StateDir:
+    """Takes the directory of a daemon that is stopped. Raises FailedPrecondition."""
+    if not directory.is_dir():
+        raise FailedPrecondition(f"there is no state directory {directory}; name it with --state-dir")
+    if not (directory / "lock").exists():
+        raise FailedPrecondition(f"{directory} is not the state directory of a swarmlet daemon")
     try:
         return StateDir(directory)
     except FailedPrecondition as error:
@@ -77,7 +79,7 @@ def _examine(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> I
     identity: Identity | None = None
     if state.keys.exists():
         try:
-            keys = _keys(state, membership, unlock_key)
+            keys = load_keys(state, membership, unlock_key)
             yield Finding("ok", f"keys: {'sealed with the unlock key' if keys.locks else 'not locked'}")
         except Damaged as error:
             yield Finding("error", error.message)
@@ -99,7 +101,7 @@ def _examine(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> I
     yield from _examine_raft(state.raft, keys.ring, membership, identity if is_manager else None)
 
 
-def _keys(state: StateDir, membership: Membership, unlock_key: Callable[[], str]) -> ManagerKeys:
+def load_keys(state: StateDir, membership: Membership, unlock_key: Callable[[], str]) -> ManagerKeys:
     typed = unlock_key() if is_locked(state.keys) else ""
     key = unlockkey.from_text(typed) if typed else b""
     return ManagerKeys.load(state.keys, membership.node_id, unlock_key=key)
@@ -131,7 +133,7 @@ def _examine_raft(
     source: SnapshotReader | None = None
     whole = True
     try:
-        source = SnapshotFile(directory / "snapshot", keys).open()
+        source = SnapshotFile(directory / SNAPSHOT, keys).open()
         described = _described(source)
     except (SwarmletError, OSError) as error:
         whole = False
@@ -139,7 +141,11 @@ def _examine_raft(
     else:
         yield Finding("ok", described)
     try:
-        journal = Journal(directory / "journal", keys, read_only=True)
+        check_not_diverged(directory)
+    except SwarmletError as error:
+        yield Finding("error", f"journal: {error}")
+    try:
+        journal = open_journal(directory, keys, read_only=True)
     except (SwarmletError, OSError) as error:
         yield Finding("error", f"journal: {error}")
         return
@@ -147,8 +153,8 @@ def _examine_raft(
     if journal.unfinished_bytes:
         yield Finding(
             "error",
-            f"{directory / 'journal'}: the last {journal.unfinished_bytes} bytes are not a whole frame: "
-            "a write that a crash cut short, which the daemon removes when it starts, "
+            f"{directory / JOURNAL}: the last {journal.unfinished_bytes} bytes are not a whole frame: "
+            "a write that a crash cut short, which the daemon moves aside when it starts, "
             "or damage to the last writes",
         )
     entries = journal[:]

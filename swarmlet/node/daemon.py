@@ -21,7 +21,7 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.background import Background, to_the_end
-from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.api.ttrpc.server import Server
 from swarmlet.ca import unlockkey
@@ -46,6 +46,7 @@ from swarmlet.node.manager import Manager
 from swarmlet.node.metrics.server import serving_metrics
 from swarmlet.node.networks import network_of
 from swarmlet.node.pages import make_dashboard
+from swarmlet.node.repair import check_has_log
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
 from swarmlet.node.servicemanager import READY, STOPPING, notify, take_address
 from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
@@ -141,6 +142,10 @@ class Daemon:
             except Locked:
                 self._locked = membership
                 log.warning("this manager is locked", what_to_do='run "swarmlet swarm unlock"')
+            except (SwarmletError, OSError) as error:
+                # Also if a daemon that was killed has left its socket.
+                note_failure(self._config, error)
+                raise
         else:
             await asyncio.to_thread(memory_notes.remove_all, self._state.path)
         self._server = await serve_socket(
@@ -295,6 +300,8 @@ class Daemon:
             if swarm.manager is not None:
                 try:
                     await swarm.join_as_manager()
+                except UnknownOutcome:
+                    raise
                 except SwarmletError:
                     await swarm.leave_group()
                     await self._abandon()
@@ -471,6 +478,8 @@ class Daemon:
     async def _take_up(self, membership: Membership, unlock_key: bytes = b"") -> None:
         """Starts the node in its swarm. Raises Locked, InvalidUnlockKey, or what else prevents the start."""
         vault, identity = await asyncio.to_thread(Vault.open, self._state, membership.node_id, unlock_key)
+        if identity.role == pb.NODE_ROLE_MANAGER:
+            check_has_log(self._state, membership)
         await self._enter(identity, self._at_its_address(membership), vault)
 
     @contextlib.asynccontextmanager

@@ -188,7 +188,7 @@ class Manager:
             await task
 
     def dismiss(self) -> None:
-        """Ends `run` of a manager that never joined the raft group and no longer should."""
+        """Ends `run` of a manager that the leader does not let into the raft group."""
         self._dismissed.set()
 
     async def stop(self) -> None:

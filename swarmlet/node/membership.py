@@ -86,8 +86,8 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
 async def join_group(addresses: Sequence[str], member: pb.RaftMember, channels: Channels) -> None:
     """Adds `member` to the group through any of its managers.
 
-    Raises RefusedByLeader, after which the manager must give up its state, or the last error when
-    no manager could add it, for instance because there is no leader.
+    Raises RefusedByLeader, after which the manager must give up its state, or each manager's error when
+    none could add it, for instance because there is no leader.
     """
 
     async def join(stub: raft_pb2_grpc.RaftMembershipAsyncStub) -> None:
@@ -235,6 +235,7 @@ async def _at_leader(
     call: Callable[[raft_pb2_grpc.RaftMembershipAsyncStub], Awaitable[None]],
 ) -> None:
     last: SwarmletError = Unavailable("no manager of the swarm is known")
+    failures: dict[str, str] = {}
     for address in addresses:
         target = address
         for _ in range(REDIRECTS_MAX):
@@ -251,10 +252,14 @@ async def _at_leader(
                         RefusedByLeader(last.message) if isinstance(last, FailedPrecondition) else last
                     ) from error
                 if LEADER_TRAILER not in trailers:
+                    failures[target] = last.message
                     break
                 leader = str(trailers[LEADER_TRAILER])
                 last = NotLeader(leader)
                 if leader in ("", target):
+                    failures[target] = "it knows no leader"
                     break
                 target = leader
-    raise last
+    if not failures or not isinstance(last, (NotLeader, Unavailable)):
+        raise last
+    raise Unavailable("; ".join(f"manager at {address}: {why}" for address, why in failures.items()))

@@ -8,6 +8,7 @@ certificates/  its identity
 keys           on managers: the keys that seal what is secret in all of this; absent elsewhere
 raft/          the managers' log and snapshot
 raft.before/   the same, with its keys, of a group that was replaced by one recreated from another manager
+raft.damaged-TIME/  the same, with its keys, as `system repair` found them; only users delete it
 worker/        the agent's tasks
 """
 
@@ -156,11 +157,18 @@ class StateDir:
             return
         shutil.rmtree(aside, ignore_errors=True)
         if keep_aside:
-            if self.keys.exists():
-                replace_file(self.raft / "keys", [self.keys.read_bytes()])
+            self.move_raft(aside)
+        elif self.raft.exists():
+            # In one step: what a crash left of them would look like damage.
             self.raft.rename(aside)
-            sync_directory(self.path)
-        shutil.rmtree(self.raft, ignore_errors=True)
+            shutil.rmtree(aside, ignore_errors=True)
+
+    def move_raft(self, target: Path) -> None:
+        """Moves the raft files, with a copy of the keys that open them."""
+        if self.keys.exists():
+            replace_file(self.raft / "keys", [self.keys.read_bytes()])
+        self.raft.rename(target)
+        sync_directory(self.path)
 
     def forget_keys(self) -> None:
         """Removes the keys, including files that a crash left half-written."""

@@ -7,6 +7,7 @@ store the managers' log) ends the daemon.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,8 +22,9 @@ from swarmlet.agent.leaderlink import LeaderLink
 from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.background import cancel, to_the_end
-from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.api.errors import NotFound, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
+from swarmlet.ca.atrest import SealBroken
 from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.peers import Dialer
@@ -34,8 +36,13 @@ from swarmlet.node.identities import IdentityKeeper
 from swarmlet.node.manager import Manager
 from swarmlet.node.membership import RefusedByLeader, join_group, leave_group, left_behind_warning
 from swarmlet.node.networks import network_of, remembered_tables
+from swarmlet.node.repair import with_remedy
 from swarmlet.node.statedir import Membership, StateDir
 from swarmlet.node.vault import Vault
+from swarmlet.raft.directory import LogDiverged, note_diverged
+from swarmlet.raft.journal import JournalCorrupt
+from swarmlet.raft.node import RaftStopped
+from swarmlet.raft.snapshot import SnapshotCorrupt
 from swarmlet.runtime.base import Runtime, Usage
 
 RETRY_SECONDS = 1.0
@@ -92,6 +99,8 @@ class SwarmNode:
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
+        self._has_had_session = asyncio.Event()
+        self._leader_generation = 0
         self.network = network_of(
             membership, config, state, runtime, guests_changed=lambda: self._agent.describe_again()
         )
@@ -281,16 +290,19 @@ class SwarmNode:
     # ---- the manager's half
 
     async def _start_manager(self) -> None:
-        manager = Manager(
-            config=self._config,
-            state=self._state,
-            vault=self.vault,
-            just_locked=lambda: self._spawn(self._renew_locked(), "renew-locked"),
-            identity=lambda: self.identity,
-            advertise_addr=self.membership.advertise_addr,
-            now=self._now,
-            rng=self._rng,
-        )
+        try:
+            manager = Manager(
+                config=self._config,
+                state=self._state,
+                vault=self.vault,
+                just_locked=lambda: self._spawn(self._renew_locked(), "renew-locked"),
+                identity=lambda: self.identity,
+                advertise_addr=self.membership.advertise_addr,
+                now=self._now,
+                rng=self._rng,
+            )
+        except (JournalCorrupt, SnapshotCorrupt, SealBroken, LogDiverged) as error:
+            raise with_remedy(error, self._state, self.membership) from error
         try:
             await manager.start()
         except BaseException:
@@ -302,7 +314,14 @@ class SwarmNode:
             self._spawn(self._join_group(manager), "join")
 
     async def _run_manager(self, manager: Manager) -> None:
-        await manager.run()
+        try:
+            await manager.run()
+        except RaftStopped as error:
+            if not isinstance(error.__cause__, LogDiverged):
+                raise
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(note_diverged, self._state.raft, error.__cause__)
+            raise with_remedy(error.__cause__, self._state, self.membership) from error
         log.info("this node is no longer a manager")
         async with self._role.changing:
             self.manager = None
@@ -332,9 +351,23 @@ class SwarmNode:
             await self._keeper.renew()
 
     async def join_as_manager(self) -> None:
-        """Joins the raft group; raises the reason if the managers refuse."""
-        assert self.manager is not None
-        await self._try_join(self.manager)
+        """Joins the raft group; raises the reason if that fails.
+
+        After UnknownOutcome the node must stay in the swarm, where it keeps trying.
+        """
+        manager = self.manager
+        assert manager is not None
+        try:
+            await self._try_join(manager)
+        except SwarmletError as error:
+            # A leader gives a vote only to a manager that has received its log.
+            if isinstance(error, RefusedByLeader) or manager.raft.core.last_index <= 1:
+                raise Unavailable(error.message) if isinstance(error, UnknownOutcome) else error from None
+            raise UnknownOutcome(
+                f"the leader has not confirmed this manager ({error.message}). The others may already need "
+                'its vote, so it stays in the swarm and keeps trying: "swarmlet node ls" shows when it has '
+                'joined. To give up, run "swarmlet swarm leave --force"'
+            ) from error
 
     async def _join_group(self, manager: Manager) -> None:
         # The manager's own log does not tell when it has joined: until it is complete, it may show old
@@ -345,6 +378,10 @@ class SwarmNode:
                 return
             except RefusedByLeader as error:
                 log.info("not accepted as a manager", reason=error.message)
+                if manager.raft.node_id in manager.raft.core.members:
+                    # If the group was made anew, this log must be kept. Only a session tells that.
+                    await self._has_had_session.wait()
+                    manager.raft.core.hear_of_generation(self._leader_generation)
                 manager.dismiss()
                 return
             except SwarmletError as error:
@@ -391,6 +428,8 @@ class SwarmNode:
     def _session_changed(self, info: pb.SessionInfo) -> None:
         """Handles the leader's information about this node, at the start of a session and after changes."""
         self._keeper.follow(info)
+        self._leader_generation = info.generation
+        self._has_had_session.set()
         wanted = info.node.spec.role
         if self.manager is not None and wanted == pb.NODE_ROLE_WORKER:
             # The leader may be of a group that was recreated, perhaps from a backup. The old group may never

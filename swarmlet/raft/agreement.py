@@ -75,6 +75,14 @@ class Agreement(Protocol):
         Works on every manager: it judges by its own connections and, without a leader, by which ones answer.
         """
 
+    @property
+    def leaderless_seconds(self) -> float:
+        """For how long this manager has known no leader; 0 while it does."""
+
+    @property
+    def missing_entries(self) -> int:
+        """How many committed entries this manager knows that it lacks. Elections wait for them."""
+
     async def propose(self, data: bytes) -> object:
         """Commits an entry and returns what the state machine's `apply` returned for it here.
 

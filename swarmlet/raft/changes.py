@@ -88,7 +88,7 @@ class MembershipChanges:
             if loop.time() - began > CATCH_UP_SECONDS_MAX:
                 raise Unavailable(
                     f"the new manager at {member.address} could not be brought up to date within "
-                    f"{CATCH_UP_SECONDS_MAX:.0f} s, so it does not count as a manager; try again"
+                    f"{CATCH_UP_SECONDS_MAX:.0f} s, so it does not count as a manager yet"
                 )
             await asyncio.sleep(POLL_SECONDS)
 

@@ -42,6 +42,9 @@ class Contact:
         elif self._leaderless_since is None:
             self._leaderless_since = now
 
+    def leaderless_seconds(self, now: float) -> float:
+        return 0.0 if self._leaderless_since is None else now - self._leaderless_since
+
     def unreachable(self, peers: Iterable[str], now: float) -> Mapping[str, float]:
         """Those of `peers` out of reach, and for how long."""
         since = {peer: self._lost_at(peer, now) for peer in peers}

@@ -30,7 +30,8 @@ How it differs from PySyncObj 0.3.17; each point corrects a defect:
     depose a leader that a majority hears;
   - a leader that a majority does not answer steps down;
   - a group made anew from one manager accepts no messages from the rest of the old one;
-  - a message that is impossible, or contradicts committed entries, is refused.
+  - a message that is impossible is refused; one that contradicts committed entries
+    stops this manager, which keeps them.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.features import VersionTooOld
+from swarmlet.raft.directory import LogDiverged
 from swarmlet.raft.engine import DATA, LEADER, Outcome
 from swarmlet.raft.follower import Following
 from swarmlet.raft.journal import Entry
@@ -75,12 +77,8 @@ class Core(Leading, Following):
             if kind in ("append_entries", "snapshot_chunk"):
                 # The term of the reply tells a former leader to step down.
                 self._send(sender, append_reply=pb.AppendReply(next_index=self.last_index + 1))
-        elif kind == "append_entries":
-            self._follow(sender, message.term, message.sender_address)
-            self._on_append(sender, message.append_entries)
-        elif kind == "snapshot_chunk":
-            self._follow(sender, message.term, message.sender_address)
-            self._on_snapshot_chunk(sender, message.snapshot_chunk)
+        elif kind in ("append_entries", "snapshot_chunk"):
+            self._on_leader_message(sender, message)
         elif message.term > self.term:
             self._become_follower(message.term, None)
         elif kind == "append_reply":
@@ -89,6 +87,23 @@ class Core(Leading, Following):
             self._on_snapshot_reply(sender, message.snapshot_reply)
         elif kind == "timeout_now" and sender == self.leader_id:
             self._start_election(transfer=True)
+
+    def _on_leader_message(self, sender: str, message: pb.RaftMessage) -> None:
+        """Raises LogDiverged: following this leader may drop the last copy of acknowledged entries."""
+        if (index := self._first_contradiction(message)) is not None:
+            self.hear_of_generation(message.generation)
+            if self.was_superseded:
+                return
+            raise LogDiverged(
+                f"the leader at {message.sender_address or sender} lacks acknowledged changes that this "
+                f"manager has: their logs differ at entry {index}, and entries up to {self.commit_index} are "
+                "committed here. The managers that elected it have lost data, or run on old copies of it"
+            )
+        self._follow(sender, message.term, message.sender_address)
+        if message.HasField("append_entries"):
+            self._on_append(sender, message.append_entries)
+        else:
+            self._on_snapshot_chunk(sender, message.snapshot_chunk)
 
     def _is_of_a_former_group(self, sender: str, generation: int) -> bool:
         # Learners and new members learn the group's generation later, from the log.

@@ -7,27 +7,55 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from swarmlet.api.files import sync_directory
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.files import replace_file, sync_directory
 from swarmlet.ca.atrest import KeyRing
-from swarmlet.raft.journal import Journal
+from swarmlet.raft.journal import Journal, JournalCorrupt
 from swarmlet.raft.snapshot import SnapshotFile
+from swarmlet.raft.watermark import WatermarkFile
+
+JOURNAL, SNAPSHOT, WATERMARK, DIVERGED = "journal", "snapshot", "watermark", "diverged"
+
+
+class LogDiverged(SwarmletError):
+    """The leader's log contradicts entries that are committed here: other managers have lost them."""
 
 
 class RaftFiles:
     """Journal and snapshot of one manager in a directory. Blocking."""
 
     def __init__(self, directory: Path, keys: KeyRing) -> None:
-        """Raises JournalCorrupt, SnapshotCorrupt, SealBroken (a key is missing) or OSError."""
+        """Raises JournalCorrupt, SnapshotCorrupt, LogDiverged, SealBroken (a key is missing) or OSError."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         # A process that was killed may have renamed a file without syncing the directory.
         sync_directory(directory)
         sync_directory(directory.parent)
+        check_not_diverged(directory)
         self.keys = keys
-        self.snapshot_file = SnapshotFile(directory / "snapshot", keys)
+        self.snapshot_file = SnapshotFile(directory / SNAPSHOT, keys)
         self.snapshot_file.remove_leftovers()
         self.snapshot = self.snapshot_file.load()
-        self.journal = Journal(directory / "journal", keys)
+        self.journal = open_journal(directory, keys)
 
     @property
     def is_empty(self) -> bool:
         return self.snapshot is None and len(self.journal) == 0
+
+
+def open_journal(directory: Path, keys: KeyRing, *, read_only: bool = False) -> Journal:
+    """Raises JournalCorrupt if the journal lacks what was synced to it, and what `Journal` raises."""
+    path = directory / JOURNAL
+    if not path.exists() and any((directory / name).exists() for name in (SNAPSHOT, WATERMARK)):
+        raise JournalCorrupt(f"{path} is missing, and with it changes that this manager had acknowledged")
+    return Journal(path, keys, read_only=read_only, watermark=WatermarkFile(directory / WATERMARK))
+
+
+def note_diverged(directory: Path, error: LogDiverged) -> None:
+    """Keeps the files from being used again, so that a restarted manager does not pass for healthy."""
+    replace_file(directory / DIVERGED, [error.message.encode()])
+
+
+def check_not_diverged(directory: Path) -> None:
+    """Raises the error that was noted, if any."""
+    if (directory / DIVERGED).exists():
+        raise LogDiverged((directory / DIVERGED).read_text(errors="replace"))

@@ -50,12 +50,17 @@ class Elections(EngineState):
             patience = self._rng.uniform(*MISSED_LEADER_SHARES) * self._settings.election_seconds_min
             self.election_deadline = min(self.election_deadline, self.now() + patience)
 
+    @property
+    def missing_entries(self) -> int:
+        """How many entries the last leader had committed beyond this log. No log without them gets a vote."""
+        return max(0, self._committed_there - self.last_index)
+
     def _campaign(self) -> None:
         """Asks for pre-votes: only an election that can be won may disturb the others with a new term."""
         self._postpone_election()
         self.leader_id = None
-        if not self._pre_vote_term and self.last_index < self._committed_there:
-            log.info(
+        if not self._pre_vote_term and self.missing_entries:
+            log.warning(
                 "this manager waits for one that has all entries that the last leader had confirmed",
                 last_entry=self.last_index,
                 confirmed=self._committed_there,
@@ -150,8 +155,8 @@ class Elections(EngineState):
         # If it was added again in the same term, it hears the leader and asks for no votes: the message
         # then answers a request that it sent before.
         is_asking = self._pre_vote_term > 0 or self.state == CANDIDATE
-        self.was_superseded = generation > self.generation
-        if self.was_superseded or (is_of_now and is_asking):
+        self.hear_of_generation(generation)
+        if is_of_now and is_asking:
             self.was_removed = True
 
     def hear_of_generation(self, generation: int) -> None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import random
 import time
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -424,6 +425,11 @@ class EngineState(SyncObj):  # type: ignore[misc]
                 break
             index -= 1
         return index
+
+
+def checksum(command: bytes) -> int:
+    """Tells commands apart by their beginning, where a transaction has its random id."""
+    return zlib.crc32(command[:256])
 
 
 def members_after(change: pb.MembershipChange, members: Mapping[str, str]) -> dict[str, str]:

@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import structlog
-
 from swarmlet.api import pb
 from swarmlet.raft.elections import Elections
-from swarmlet.raft.engine import NOOP, IncomingSnapshot, Outcome
+from swarmlet.raft.engine import NOOP, IncomingSnapshot, Outcome, checksum
 from swarmlet.raft.journal import Entry
 from swarmlet.raft.snapshot import Snapshot
-
-log = structlog.get_logger(__name__)
 
 
 class Following(Elections):
@@ -27,8 +23,6 @@ class Following(Elections):
         last = entries[-1][1] if entries else previous
         if previous < self.commit_index:
             # Committed entries must match the leader's: only those after them may be replaced.
-            if self._contradicts_committed(sender, entries):
-                return
             entries = [e for e in entries if e[1] > self.commit_index]
             previous = min(self.commit_index, last)
             own = self._entry(previous)
@@ -46,16 +40,35 @@ class Following(Elections):
         reply = pb.AppendReply(success=True, next_index=last + 1, round=append.round)
         self._send(sender, append_reply=reply)
 
-    def _contradicts_committed(self, sender: str, entries: list[Entry]) -> bool:
-        """Whether these entries differ from committed ones, which those of a rightful leader never do."""
-        for _, index, term in entries:
-            if index > self.commit_index:
+    def _first_contradiction(self, message: pb.RaftMessage) -> int | None:
+        """The first index at which a leader's message differs from what is committed here.
+
+        There is none unless managers that elected this leader had lost entries from their disks.
+        """
+        if message.HasField("snapshot_chunk"):
+            chunk = message.snapshot_chunk
+            return chunk.last_index if self._contradicts(chunk.last_index, chunk.last_term, None) else None
+        append = message.append_entries
+        stated = append.prev_checksum if append.HasField("prev_checksum") else None
+        if self._contradicts(append.prev_index, append.prev_term, stated):
+            return append.prev_index
+        for entry in append.entries:
+            if entry.index > self.last_index:
                 break
-            own = self._entry(index)
-            if own is not None and own[2] != term:
-                log.error("refused log entries that contradict committed ones", sender=sender, index=index)
-                return True
-        return False
+            if self._contradicts(entry.index, entry.term, checksum(entry.command)):
+                return entry.index
+        return None
+
+    def _contradicts(self, index: int, term: int, stated_checksum: int | None) -> bool:
+        own = self._entry(index)
+        if own is None:
+            # Entries in the snapshot have no later term than the first one that is still in the log.
+            return index <= self.commit_index and term > self._journal[0][2]
+        if own[2] != term:
+            return index <= self.commit_index
+        # An installed snapshot leaves a placeholder for its last entry, as the first of a log.
+        are_real = index > self._journal[0][1] and stated_checksum != checksum(NOOP)
+        return are_real and stated_checksum not in (None, checksum(own[0]))
 
     def _reject(self, sender: str, append: pb.AppendEntries, own: Entry | None) -> None:
         if own is None:

@@ -8,7 +8,8 @@ File: a header that names the key (`sealed`), then frames. A frame holds everyth
 one sync made durable: `magic u32, crc32 u32, length u64, sequence u64`, then `length`
 bytes of records, sealed in pieces. A frame is begun only after the one before it was
 synced, so an unreadable last frame is a write that a crash cut short and that was never
-confirmed: it is removed. The CRC covers the sealed bytes, so checking it takes no key.
+confirmed: it is moved to a file of its own. But if the `watermark` says that it was
+synced, it is damage, and opening is refused. The CRC covers the sealed bytes, so checking it takes no key.
 An unreadable frame with a readable one behind it is corruption: opening is refused.
 Behind the last frame are zeros: a file that does not grow is synced in two thirds of
 the time, as the file system has no new size to record.
@@ -22,8 +23,10 @@ cut short.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import struct
+import time
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -35,6 +38,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.files import AsideFile, let_others_run, pwrite_all, remove_leftovers, replace_file
 from swarmlet.ca.atrest import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.sealed import HEADER_BYTES, PIECE_BYTES, FileSeal
+from swarmlet.raft.watermark import Watermark, WatermarkFile
 
 FILE_MAGIC = b"SWJRNL\x00\x02"
 _FRAME_MAGIC = 0x53574A46
@@ -65,17 +69,25 @@ log = structlog.get_logger(__name__)
 class JournalCorrupt(SwarmletError):
     """The file on disk cannot be trusted; the node must not take part with it."""
 
+    def __init__(self, message: str, readable_bytes: int = 0) -> None:
+        super().__init__(message)
+        self.readable_bytes = readable_bytes
+        """Cut to this size, the file is a journal again; 0 if it cannot be."""
+
 
 class Journal:
     """One user at a time; `entries` are contiguous by index."""
 
-    def __init__(self, path: Path, keys: KeyRing, *, read_only: bool = False) -> None:
+    def __init__(
+        self, path: Path, keys: KeyRing, *, read_only: bool = False, watermark: WatermarkFile | None = None
+    ) -> None:
         """Opens or creates the file; `read_only`: leaves it as it is, and must not be synced.
 
         Raises JournalCorrupt, SealBroken or OSError.
         """
         self._path = path
         self._keys = keys
+        self._watermark = watermark
         self._entries: list[Entry] = []
         self.term = 0
         self.vote: str | None = None
@@ -99,6 +111,7 @@ class Journal:
         self._fd = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)
         try:
             self._load()
+            self._check_watermark()
             if not read_only:
                 self._clean_up()
         except BaseException:
@@ -135,9 +148,24 @@ class Journal:
             self._append_durably(_encode_frame(self._seal, self._sequence, b"".join(self._pending)))
         self._pending.clear()
         self.term_pending = False
+        self._write_watermark()
+
+    def _write_watermark(self) -> None:
+        if self._watermark is not None:
+            self._watermark.write(Watermark(self._file_id, self._end, self._last_index))
+
+    @property
+    def _file_id(self) -> bytes:
+        return hashlib.sha256(self._seal.names).digest()
+
+    @property
+    def _last_index(self) -> int:
+        return self._entries[-1][1] if self._entries else 0
 
     def close(self) -> None:
         os.close(self._fd)
+        if self._watermark is not None:
+            self._watermark.close()
         if self._rewrite is not None:
             self._rewrite.discard()
 
@@ -305,14 +333,34 @@ class Journal:
         if position < size:
             self._read_tail(position, size)
 
+    def _check_watermark(self) -> None:
+        mark = self._watermark.read() if self._watermark is not None else None
+        if mark is not None and mark.file_id == self._file_id and mark.synced_bytes > self._end:
+            raise JournalCorrupt(
+                f"{self._path} has lost writes that this manager had acknowledged: it is readable up to "
+                f"entry {self._last_index} ({self._end} bytes), but was synced up to entry {mark.last_index} "
+                f"({mark.synced_bytes} bytes)",
+                self._end,
+            )
+
     def _clean_up(self) -> None:
         remove_leftovers(self._path)
         if self.unfinished_bytes:
-            log.warning("removed an unfinished write", path=str(self._path), bytes=self.unfinished_bytes)
+            # The watermark may be behind, so that these were acknowledged all the same.
+            kept = self._path.with_name(f"{self._path.name}.removed-{time.time_ns()}")
+            replace_file(kept, [_pread_all(self._fd, self.unfinished_bytes, self._end).rstrip(b"\0")])
+            log.warning(
+                "removed an unfinished write",
+                path=str(self._path),
+                offset=self._end,
+                last_entry=self._last_index,
+                kept_in=str(kept),
+            )
             os.ftruncate(self._fd, self._end)
             self._file_bytes = self._end
         # What a killed process wrote but did not sync was just read too, from the page cache.
         os.fsync(self._fd)
+        self._write_watermark()
 
     def _read_frame(self, position: int, size: int) -> bytes | None:
         """The frame's sealed records, or None when there is no valid frame at `position`."""
@@ -328,7 +376,7 @@ class Journal:
             return None
         if sequence != self._sequence + 1:
             raise JournalCorrupt(
-                f"{self._path}: frame {sequence} at offset {position} follows {self._sequence}"
+                f"{self._path}: frame {sequence} at offset {position} follows {self._sequence}", position
             )
         self._sequence = sequence
         return sealed
@@ -342,7 +390,7 @@ class Journal:
                 pieces.append(self._seal.open(sealed[start : start + _SEALED_PIECE_BYTES], place))
         except SealBroken as error:
             raise JournalCorrupt(
-                f"{self._path}: the frame at offset {position} cannot be opened: {error.message}"
+                f"{self._path}: the frame at offset {position} cannot be opened: {error.message}", position
             ) from None
         return b"".join(pieces)
 
@@ -356,8 +404,7 @@ class Journal:
         while behind != -1:
             if self._is_valid_frame(position + behind, size):
                 raise JournalCorrupt(
-                    f"{self._path} is damaged at offset {position} with intact data behind it; "
-                    "restore this manager's state from a backup, or remove the manager and let it join again"
+                    f"{self._path} is damaged at offset {position} with intact data behind it", position
                 )
             behind = tail.find(marker, behind + 1)
         self.unfinished_bytes = size - position
@@ -377,7 +424,7 @@ class Journal:
                 self._replay_record(kind, body)
         except (struct.error, ValueError, UnicodeDecodeError) as error:
             raise JournalCorrupt(
-                f"{self._path}: bad record in the frame at offset {position}: {error}"
+                f"{self._path}: bad record in the frame at offset {position}: {error}", position
             ) from error
 
     def _replay_record(self, kind: int, body: bytes) -> None:

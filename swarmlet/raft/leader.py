@@ -13,7 +13,15 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.raft.elections import Elections
-from swarmlet.raft.engine import LEADER, MEMBERSHIP, Flight, Outcome, ProposalCallback, SnapshotTransfer
+from swarmlet.raft.engine import (
+    LEADER,
+    MEMBERSHIP,
+    Flight,
+    Outcome,
+    ProposalCallback,
+    SnapshotTransfer,
+    checksum,
+)
 from swarmlet.raft.journal import Entry
 
 PROPOSALS_TAKEN_MAX = 4096
@@ -121,6 +129,7 @@ class Leading(Elections):
         append = message.append_entries
         append.commit_index = self.commit_index
         append.prev_index, append.prev_term = previous[1], previous[2]
+        append.prev_checksum = checksum(previous[0])
         append.round = self._round
         for command, index, term in entries:
             append.entries.add(index=index, term=term, command=command)

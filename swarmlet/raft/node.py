@@ -224,6 +224,14 @@ class RaftNode:
     def unreachable(self) -> Mapping[str, float]:
         return self._contact.unreachable({*self.core.members} - {self.node_id}, self.core.now())
 
+    @property
+    def leaderless_seconds(self) -> float:
+        return self._contact.leaderless_seconds(self.core.now())
+
+    @property
+    def missing_entries(self) -> int:
+        return self.core.missing_entries
+
     async def propose(self, data: bytes) -> object:
         return await self._propose(DATA + data)
 

@@ -15,6 +15,7 @@ would lose it. The price is that a write may take effect whose caller was told
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,10 +25,11 @@ from swarmlet.api.features import VersionTooOld
 from swarmlet.ca.atrest import KeyRing
 from swarmlet.raft.agreement import StateMachine
 from swarmlet.raft.carrier import restore_at_once
-from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.directory import DIVERGED, JOURNAL, SNAPSHOT, WATERMARK, RaftFiles
 from swarmlet.raft.engine import DATA, MEMBERSHIP, fit_log_to_snapshot, members_after
-from swarmlet.raft.journal import Journal
-from swarmlet.raft.snapshot import Snapshot, SnapshotSource
+from swarmlet.raft.journal import Journal, JournalCorrupt
+from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotFile, SnapshotSource
+from swarmlet.raft.watermark import WatermarkFile
 
 
 @dataclass
@@ -75,6 +77,39 @@ def replay(journal: Journal, source: SnapshotSource | None, machine: StateMachin
                 # As in a running manager: an entry that fails is skipped, on every manager.
                 done.failures.append(f"entry {index} cannot be applied: {error!r}")
     return done
+
+
+def salvage(directory: Path, keys: KeyRing) -> str:
+    """Cuts a copy of a manager's files down to what is readable; returns what is lost, in words.
+
+    A damaged snapshot is removed: `replay` tells whether the journal does without it. Raises SealBroken or
+    OSError.
+    """
+    directory.mkdir(mode=0o700, exist_ok=True)
+    mark = WatermarkFile(directory / WATERMARK).read()
+    for name in (WATERMARK, DIVERGED):
+        (directory / name).unlink(missing_ok=True)
+    try:
+        snapshot = SnapshotFile(directory / SNAPSHOT, keys).load()
+    except SnapshotCorrupt:
+        snapshot = None
+        (directory / SNAPSHOT).unlink()
+    path = directory / JOURNAL
+    is_whole = path.exists()
+    try:
+        journal = Journal(path, keys)
+    except JournalCorrupt as error:
+        is_whole = False
+        if error.readable_bytes:
+            os.truncate(path, error.readable_bytes)
+        else:
+            path.unlink()
+        journal = Journal(path, keys)
+    journal.close()
+    last_index = max(journal[-1][1] if len(journal) else 0, snapshot.last_index if snapshot else 0)
+    if mark is not None and mark.last_index > last_index:
+        return f"log entries {last_index + 1} to {mark.last_index} are lost"
+    return "" if is_whole and not journal.unfinished_bytes else f"log entries after {last_index} may be lost"
 
 
 def reset_members(

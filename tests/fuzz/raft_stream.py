@@ -19,7 +19,7 @@ from typing import Any, cast
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.directory import LogDiverged, RaftFiles
 from swarmlet.raft.engine import DATA, LEADER, RaftSettings
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.snapshot import Snapshot, encoded
@@ -167,8 +167,13 @@ class _Story:
     async def _rounds(self) -> None:
         for _ in range(ROUNDS):
             await asyncio.sleep(0)
-        if self.running.done() and not self.node.core.was_removed:
+        if self.running.done() and not self._has_ended_by_protocol:
             self._raise_end()
+
+    @property
+    def _has_ended_by_protocol(self) -> bool:
+        error = self.running.exception() if self.running.done() else None
+        return self.node.core.was_removed or isinstance(getattr(error, "__cause__", None), LogDiverged)
 
     def _raise_end(self) -> None:
         error = self.running.exception()
@@ -186,7 +191,7 @@ class _Story:
 
     async def _serve_real_peers(self) -> None:
         """A leader of a later term appends behind what is committed here: it must be taken."""
-        if self.node.core.was_removed:
+        if self._has_ended_by_protocol:
             # A message of the protocol, and its documented end.
             return
         self._check_log()

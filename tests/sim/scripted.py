@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import permutations
 from unittest import mock
@@ -13,6 +13,7 @@ from unittest import mock
 from swarmlet.api import pb
 from swarmlet.raft.carrier import restore_at_once
 from swarmlet.raft.core import Core
+from swarmlet.raft.directory import LogDiverged
 from swarmlet.raft.engine import (
     DATA,
     LEADER,
@@ -212,7 +213,9 @@ class Group:
 
     def receive(self, a: str, b: str, data: bytes) -> None:
         if b in self.players:
-            self.players[b].core.receive(a, pb.RaftMessage.FromString(data))
+            # Nothing has changed then, and the scenario finds the logs that differ.
+            with suppress(LogDiverged):
+                self.players[b].core.receive(a, pb.RaftMessage.FromString(data))
 
     def deliver(self, a: str, b: str, count: int | None = None) -> None:
         """The first `count` messages (all when None) from `a` to `b`; then `b` has its round."""

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/raft.proto\x12\x0bswarmlet.v1\".\n\nRaftMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\xbb\x01\n\x10MembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.swarmlet.v1.MembershipChange.Action\x12\'\n\x06member\x18\x02 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x03 \x01(\x04\"4\n\x06\x41\x63tion\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\t\n\x05RESET\x10\x03\"8\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\"`\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"W\n\tVoteReply\x12\x10\n\x08pre_vote\x18\x01 \x01(\x08\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\'\n\x06leader\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\"\x83\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\x12\n\nprev_index\x18\x02 \x01(\x04\x12\x11\n\tprev_term\x18\x03 \x01(\x04\x12&\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x15.swarmlet.v1.LogEntry\x12\r\n\x05round\x18\x05 \x01(\x04\"P\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\"q\n\rSnapshotChunk\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\r\n\x05round\x18\x06 \x01(\x04\"G\n\rSnapshotReply\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\"\x0c\n\nTimeoutNow\"\t\n\x07Removed\"\xdf\x03\n\x0bRaftMessage\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.RequestVoteH\x00\x12,\n\nvote_reply\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.VoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.AppendEntriesH\x00\x12\x30\n\x0c\x61ppend_reply\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.AppendReplyH\x00\x12\x34\n\x0esnapshot_chunk\x18\x06 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotChunkH\x00\x12\x34\n\x0esnapshot_reply\x18\x07 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotReplyH\x00\x12.\n\x0btimeout_now\x18\x08 \x01(\x0b\x32\x17.swarmlet.v1.TimeoutNowH\x00\x12\'\n\x07removed\x18\n \x01(\x0b\x32\x14.swarmlet.v1.RemovedH\x00\x12\x16\n\x0esender_address\x18\t \x01(\t\x12\x12\n\ngeneration\x18\x0b \x01(\x04\x42\t\n\x07message\"\x8b\x01\n\x0eSnapshotHeader\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12(\n\x07members\x18\x04 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x06 \x01(\x04J\x04\x08\x05\x10\x06\"<\n\x11JoinMemberRequest\x12\'\n\x06member\x18\x01 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\">\n\x12JoinMemberResponse\x12(\n\x07members\x18\x01 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\"5\n\x13RemoveMemberRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x16\n\x14RemoveMemberResponse2\xa8\x01\n\x0eRaftMembership\x12G\n\x04Join\x12\x1e.swarmlet.v1.JoinMemberRequest\x1a\x1f.swarmlet.v1.JoinMemberResponse\x12M\n\x06Remove\x12 .swarmlet.v1.RemoveMemberRequest\x1a!.swarmlet.v1.RemoveMemberResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/raft.proto\x12\x0bswarmlet.v1\".\n\nRaftMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\xbb\x01\n\x10MembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.swarmlet.v1.MembershipChange.Action\x12\'\n\x06member\x18\x02 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x03 \x01(\x04\"4\n\x06\x41\x63tion\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\t\n\x05RESET\x10\x03\"8\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\"`\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"W\n\tVoteReply\x12\x10\n\x08pre_vote\x18\x01 \x01(\x08\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\'\n\x06leader\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\"\xb1\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\x12\n\nprev_index\x18\x02 \x01(\x04\x12\x11\n\tprev_term\x18\x03 \x01(\x04\x12&\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x15.swarmlet.v1.LogEntry\x12\r\n\x05round\x18\x05 \x01(\x04\x12\x1a\n\rprev_checksum\x18\x06 \x01(\x07H\x00\x88\x01\x01\x42\x10\n\x0e_prev_checksum\"P\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\"q\n\rSnapshotChunk\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\r\n\x05round\x18\x06 \x01(\x04\"G\n\rSnapshotReply\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\"\x0c\n\nTimeoutNow\"\t\n\x07Removed\"\xdf\x03\n\x0bRaftMessage\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.RequestVoteH\x00\x12,\n\nvote_reply\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.VoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.AppendEntriesH\x00\x12\x30\n\x0c\x61ppend_reply\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.AppendReplyH\x00\x12\x34\n\x0esnapshot_chunk\x18\x06 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotChunkH\x00\x12\x34\n\x0esnapshot_reply\x18\x07 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotReplyH\x00\x12.\n\x0btimeout_now\x18\x08 \x01(\x0b\x32\x17.swarmlet.v1.TimeoutNowH\x00\x12\'\n\x07removed\x18\n \x01(\x0b\x32\x14.swarmlet.v1.RemovedH\x00\x12\x16\n\x0esender_address\x18\t \x01(\t\x12\x12\n\ngeneration\x18\x0b \x01(\x04\x42\t\n\x07message\"\x8b\x01\n\x0eSnapshotHeader\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12(\n\x07members\x18\x04 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x06 \x01(\x04J\x04\x08\x05\x10\x06\"<\n\x11JoinMemberRequest\x12\'\n\x06member\x18\x01 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\">\n\x12JoinMemberResponse\x12(\n\x07members\x18\x01 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\"5\n\x13RemoveMemberRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x16\n\x14RemoveMemberResponse2\xa8\x01\n\x0eRaftMembership\x12G\n\x04Join\x12\x1e.swarmlet.v1.JoinMemberRequest\x1a\x1f.swarmlet.v1.JoinMemberResponse\x12M\n\x06Remove\x12 .swarmlet.v1.RemoveMemberRequest\x1a!.swarmlet.v1.RemoveMemberResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,29 +44,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOTEREPLY']._serialized_start=437
   _globals['_VOTEREPLY']._serialized_end=524
   _globals['_APPENDENTRIES']._serialized_start=527
-  _globals['_APPENDENTRIES']._serialized_end=658
-  _globals['_APPENDREPLY']._serialized_start=660
-  _globals['_APPENDREPLY']._serialized_end=740
-  _globals['_SNAPSHOTCHUNK']._serialized_start=742
-  _globals['_SNAPSHOTCHUNK']._serialized_end=855
-  _globals['_SNAPSHOTREPLY']._serialized_start=857
-  _globals['_SNAPSHOTREPLY']._serialized_end=928
-  _globals['_TIMEOUTNOW']._serialized_start=930
-  _globals['_TIMEOUTNOW']._serialized_end=942
-  _globals['_REMOVED']._serialized_start=944
-  _globals['_REMOVED']._serialized_end=953
-  _globals['_RAFTMESSAGE']._serialized_start=956
-  _globals['_RAFTMESSAGE']._serialized_end=1435
-  _globals['_SNAPSHOTHEADER']._serialized_start=1438
-  _globals['_SNAPSHOTHEADER']._serialized_end=1577
-  _globals['_JOINMEMBERREQUEST']._serialized_start=1579
-  _globals['_JOINMEMBERREQUEST']._serialized_end=1639
-  _globals['_JOINMEMBERRESPONSE']._serialized_start=1641
-  _globals['_JOINMEMBERRESPONSE']._serialized_end=1703
-  _globals['_REMOVEMEMBERREQUEST']._serialized_start=1705
-  _globals['_REMOVEMEMBERREQUEST']._serialized_end=1758
-  _globals['_REMOVEMEMBERRESPONSE']._serialized_start=1760
-  _globals['_REMOVEMEMBERRESPONSE']._serialized_end=1782
-  _globals['_RAFTMEMBERSHIP']._serialized_start=1785
-  _globals['_RAFTMEMBERSHIP']._serialized_end=1953
+  _globals['_APPENDENTRIES']._serialized_end=704
+  _globals['_APPENDREPLY']._serialized_start=706
+  _globals['_APPENDREPLY']._serialized_end=786
+  _globals['_SNAPSHOTCHUNK']._serialized_start=788
+  _globals['_SNAPSHOTCHUNK']._serialized_end=901
+  _globals['_SNAPSHOTREPLY']._serialized_start=903
+  _globals['_SNAPSHOTREPLY']._serialized_end=974
+  _globals['_TIMEOUTNOW']._serialized_start=976
+  _globals['_TIMEOUTNOW']._serialized_end=988
+  _globals['_REMOVED']._serialized_start=990
+  _globals['_REMOVED']._serialized_end=999
+  _globals['_RAFTMESSAGE']._serialized_start=1002
+  _globals['_RAFTMESSAGE']._serialized_end=1481
+  _globals['_SNAPSHOTHEADER']._serialized_start=1484
+  _globals['_SNAPSHOTHEADER']._serialized_end=1623
+  _globals['_JOINMEMBERREQUEST']._serialized_start=1625
+  _globals['_JOINMEMBERREQUEST']._serialized_end=1685
+  _globals['_JOINMEMBERRESPONSE']._serialized_start=1687
+  _globals['_JOINMEMBERRESPONSE']._serialized_end=1749
+  _globals['_REMOVEMEMBERREQUEST']._serialized_start=1751
+  _globals['_REMOVEMEMBERREQUEST']._serialized_end=1804
+  _globals['_REMOVEMEMBERRESPONSE']._serialized_start=1806
+  _globals['_REMOVEMEMBERRESPONSE']._serialized_end=1828
+  _globals['_RAFTMEMBERSHIP']._serialized_start=1831
+  _globals['_RAFTMEMBERSHIP']._serialized_end=1999
 # @@protoc_insertion_point(module_scope)

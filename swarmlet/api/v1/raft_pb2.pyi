@@ -192,11 +192,16 @@ class AppendEntries(_message.Message):
     PREV_TERM_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
+    PREV_CHECKSUM_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     prev_index: _builtins.int
     prev_term: _builtins.int
     round: _builtins.int
     """Echoed in the reply: proves that the leader was heard after this round began."""
+    prev_checksum: _builtins.int
+    """Of the command at prev_index. Managers that lost their term can elect a second leader for it, whose
+    entries differ from the first one's in nothing else.
+    """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
     def __init__(
@@ -207,12 +212,15 @@ class AppendEntries(_message.Message):
         prev_term: _builtins.int = ...,
         entries: _abc.Iterable[Global___LogEntry] | None = ...,
         round: _builtins.int = ...,
+        prev_checksum: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_prev_checksum", b"_prev_checksum", "prev_checksum", b"prev_checksum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "prev_index", b"prev_index", "prev_term", b"prev_term", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_prev_checksum", b"_prev_checksum", "commit_index", b"commit_index", "entries", b"entries", "prev_checksum", b"prev_checksum", "prev_index", b"prev_index", "prev_term", b"prev_term", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__prev_checksum: _TypeAlias = _typing.Literal["prev_checksum"]  # noqa: Y015
+    _WhichOneofArgType__prev_checksum: _TypeAlias = _typing.Literal["_prev_checksum", b"_prev_checksum"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__prev_checksum) -> _WhichOneofReturnType__prev_checksum | None: ...
 
 Global___AppendEntries: _TypeAlias = AppendEntries  # noqa: Y015
 

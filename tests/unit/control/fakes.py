@@ -51,6 +51,9 @@ class FakeAgreement:
     def reachable(self) -> frozenset[str]:
         return frozenset(self.reached if self.is_leader else ())
 
+    leaderless_seconds = 0.0
+    missing_entries = 0
+
     def unreachable(self) -> Mapping[str, float]:
         return self.lost
 

@@ -347,6 +347,19 @@ async def test_one_missing_manager_of_three_is_no_disaster() -> None:
     assert "force-new-cluster" not in caught.value.message
 
 
+async def test_managers_that_wait_for_lost_entries_do_not_promise_a_leader() -> None:
+    front = a_front(leader=None)
+    front.agreement.lost = {"three": 200}
+    front.agreement.leaderless_seconds, front.agreement.missing_entries = 200, 7
+
+    with pytest.raises(Unavailable) as caught:
+        await ids(front, CallOptions(timeout_seconds=0.05))
+
+    assert "lacks 7 acknowledged entries" in caught.value.message
+    assert "force-new-cluster" in caught.value.message
+    assert "try again" not in caught.value.message
+
+
 # ---- over gRPC
 
 

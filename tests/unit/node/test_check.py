@@ -104,6 +104,8 @@ def test_an_unfinished_write_is_told_and_not_removed(left: Left) -> None:
     content = left.journal.read_bytes().rstrip(b"\0")[:-5]
     left.journal.write_bytes(content)
 
+    assert any("has lost writes" in text for text in errors(left))
+    left.journal.with_name("watermark").unlink()
     assert any("not a whole frame" in text for text in errors(left))
     assert left.journal.read_bytes() == content
 

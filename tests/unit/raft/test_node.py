@@ -315,7 +315,7 @@ async def test_the_leaders_snapshot_and_ones_own_are_never_mixed(tmp_path: Path)
     kept = file.load()
     assert kept is not None
     assert kept.last_index == 20
-    assert sorted(p.name for p in (tmp_path / "raft").iterdir()) == ["journal", "snapshot"]
+    assert sorted(p.name for p in (tmp_path / "raft").iterdir()) == ["journal", "snapshot", "watermark"]
     node._files.journal.close()
 
 

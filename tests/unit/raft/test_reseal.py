@@ -106,7 +106,7 @@ def test_a_crash_at_any_write_leaves_what_both_keys_together_open(tmp_path: Path
 
         found = entries_in(directory, NEW, OLD)
         assert found[:6] == [1, 2, 3, 4, 5, 6] and len(found) <= 7
-        assert sorted(p.name for p in directory.iterdir()) == ["journal", "snapshot"]
+        assert sorted(p.name for p in directory.iterdir()) == ["journal", "snapshot", "watermark"]
         if not crashed:
             assert number > 15, "many writes were tried"
             assert entries_in(directory, NEW) == [1, 2, 3, 4, 5, 6, 7]
