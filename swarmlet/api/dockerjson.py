@@ -132,6 +132,11 @@ def _fields_by_key(descriptor: Descriptor) -> dict[str, _Field]:
     return {field.key.casefold(): field for field in _fields_of(descriptor)}
 
 
+@cache
+def _bare_field(descriptor: Descriptor) -> _Field | None:
+    return next((f for f in _fields_of(descriptor) if f.descriptor.GetOptions().Extensions[pb.bare]), None)
+
+
 def _map_value_of(field: FieldDescriptor) -> FieldDescriptor | None:
     entry = field.message_type
     if entry is None or not entry.GetOptions().map_entry:
@@ -143,7 +148,8 @@ def _write(field: FieldDescriptor, value: Any) -> Any:
     if isinstance(value, Timestamp):
         return _write_time(value)
     if isinstance(value, Message):
-        return to_docker(value)
+        bare = _bare_field(value.DESCRIPTOR)
+        return to_docker(value) if bare is None else to_docker(value).get(bare.key, [])
     if isinstance(value, bytes):
         return base64.b64encode(value).decode("ascii")
     if isinstance(value, float):
@@ -242,6 +248,8 @@ def _read_list(target: Any, field: FieldDescriptor, data: object, path: str) -> 
 def _read_into(target: Message, value: object, path: str) -> None:
     if isinstance(target, Timestamp):
         _read_time(target, value, path)
+    elif (bare := _bare_field(target.DESCRIPTOR)) is not None:
+        _read_field(target, bare, value, path)
     else:
         _read_message(target, value, path)
 

@@ -1,4 +1,4 @@
-"""Options of a service's containers that older Docker Engines silently ignore."""
+"""Options of a service's containers that Docker Engines would silently ignore."""
 
 from __future__ import annotations
 
@@ -57,6 +57,22 @@ def engine_warnings(spec: pb.ContainerSpec, nodes: Iterable[pb.Node]) -> list[st
                 f"{effect}, on {where}"
             )
     return warnings
+
+
+def volume_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec) -> list[str]:
+    """Warnings for an update that changes the options of a named volume, which nodes may have already."""
+
+    def options(spec: pb.ContainerSpec) -> dict[str, dict[str, str]]:
+        named = (mount for mount in spec.mounts if mount.type == pb.MOUNT_TYPE_VOLUME and mount.source)
+        return {mount.source: dict(mount.volume_options.driver_config.options) for mount in named}
+
+    previous = options(before)
+    return [
+        f"the options of volume {name} changed, but a volume in use keeps its own: nodes that have it "
+        f"{'reject the new tasks' if desired else 'go on using it as it is'}. Give the volume another name"
+        for name, desired in options(after).items()
+        if previous.get(name, desired) != desired
+    ]
 
 
 def _release(version: str) -> int:

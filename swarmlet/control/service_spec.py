@@ -233,6 +233,8 @@ def _validate_mounts(mounts: Iterable[pb.Mount]) -> None:
             )
         if mount.type == pb.MOUNT_TYPE_TMPFS and mount.source:
             raise InvalidArgument("invalid tmpfs source, source must be empty")
+        if any(list(option.words) not in (["exec"], ["noexec"]) for option in mount.tmpfs_options.options):
+            raise InvalidArgument(f"invalid option of the tmpfs at {mount.target}: use exec or noexec")
 
 
 def _validate_health(health: pb.HealthConfig) -> None:

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import constraint_warnings
-from swarmlet.api.engineoptions import engine_warnings
+from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
@@ -123,6 +123,9 @@ class Services(Part):
             # It was removed after the update, or before this call was repeated: the update was done.
             service = asked_for
         warnings = self._warnings(service.spec.task_template)
+        if not is_rollback:
+            before, after = (each.spec.task_template.container_spec for each in (asked_for, service))
+            warnings += volume_warnings(before, after)
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
     def _warnings(self, template: pb.TaskSpec) -> list[str]:

@@ -44,6 +44,7 @@ _UNSAID_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
     ("bind_options", "read_only_non_recursive", (1, 44)),
     ("bind_options", "read_only_force_recursive", (1, 44)),
     ("volume_options", "subpath", (1, 45)),
+    ("tmpfs_options", "options", (1, 46)),
 )
 # What tells entries apart.
 _MOUNT_KEY = attrgetter("type", "source", "target", "read_only")

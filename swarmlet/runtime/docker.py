@@ -40,6 +40,7 @@ from swarmlet.runtime.docker_guests import GuestNetworks
 from swarmlet.runtime.docker_images import lacks_image
 from swarmlet.runtime.docker_info import described, managed_plugins, told_by_engine
 from swarmlet.runtime.docker_networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker_volumes import reconcile_volumes
 from swarmlet.runtime.hosts_file import hidden
 from swarmlet.runtime.life import Controller, stop_grace_seconds_of
 from swarmlet.runtime.reasons import cause_first
@@ -326,6 +327,7 @@ class DockerController(Controller):
             with_labels=confinement.has_labels,
         )
         config = on_networks(config, endpoints)
+        await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
         pull_auth = self._task.spec.container_spec.pull_auth
         await self._runtime.images.provide(config["Image"], pull_auth, self._progress)
         try:

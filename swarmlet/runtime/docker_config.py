@@ -142,16 +142,32 @@ def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bo
     """The spec's mounts, and the files."""
     # Only the older form of a mount can ask for a label; it cannot name a path with a colon.
     labelled = [file for file in files if with_labels and ":" not in str(file.target)]
-    mounts = [dockerjson.to_docker(mount) for mount in spec.mounts]
+    mounts = [dockerjson.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
     mounts += [
         {"Type": "bind", "Source": str(file.path), "Target": str(file.target), "ReadOnly": True}
         for file in files
         if file not in labelled
     ]
     bound: Json = {"Mounts": mounts}
+    # In the older form, since engines before 27 ignore the options of the newer one.
+    if tmpfs := {mount.target: _tmpfs_options(mount) for mount in spec.mounts if _has_tmpfs_options(mount)}:
+        bound["Tmpfs"] = tmpfs
     if labelled:
         bound["Binds"] = [f"{file.path}:{file.target}:ro,z" for file in labelled]
     return bound
+
+
+def _has_tmpfs_options(mount: pb.Mount) -> bool:
+    return mount.type == pb.MOUNT_TYPE_TMPFS and bool(mount.tmpfs_options.options)
+
+
+def _tmpfs_options(mount: pb.Mount) -> str:
+    tmpfs = mount.tmpfs_options
+    options = ["=".join(option.words) for option in tmpfs.options]
+    options += ["ro"] if mount.read_only else []
+    options += [f"size={tmpfs.size_bytes}"] if tmpfs.size_bytes else []
+    options += [f"mode={tmpfs.mode:o}"] if tmpfs.mode else []
+    return ",".join(options)
 
 
 def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:

@@ -12,6 +12,7 @@ import docker
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.dockerjson import from_docker, to_docker
 from swarmlet.runtime.base import TaskFailed, TaskRejected
 from swarmlet.runtime.docker import DockerController, DockerRuntime
 from tests.engine.engine import IMAGE
@@ -199,3 +200,44 @@ async def test_option_that_the_engine_would_leave_out_is_refused(
 
     with pytest.raises(TaskRejected, match="volume-subpath: this requires Docker Engine 26"):
         await runtime.controller(task, RESOURCES, no_progress).prepare()
+
+
+async def test_programs_run_from_a_tmpfs_with_exec(command_line: FakeDaemon, runtime: DockerRuntime) -> None:
+    options = {"SizeBytes": 1 << 20, "Mode": 0o1770, "Options": [["exec"]]}
+    given = {"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": options}
+    task = task_of(command_line, IMAGE, "sh", "-c", "cat /proc/mounts")
+    task.spec.container_spec.mounts.append(from_docker(pb.Mount, given))
+
+    _, seen = await run(runtime, task)
+
+    (line,) = (line for line in seen.splitlines() if " /scratch " in line)
+    assert "noexec" not in line and "size=1024k,mode=1770" in line
+    assert to_docker(task.spec.container_spec.mounts[0]) == given
+
+
+async def test_a_task_never_gets_a_volume_with_other_options(
+    command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient, tmp_path: Path
+) -> None:
+    def reader(volume: str, place: str) -> pb.Task:
+        (tmp_path / place).mkdir(exist_ok=True)
+        (tmp_path / place / "which").write_text(place)
+        options = f"volume-opt=type=none,volume-opt=o=bind,volume-opt=device={tmp_path / place}"
+        return task_of(
+            command_line, "--mount", f"src={volume},dst=/data,{options}", IMAGE, "cat", "/data/which"
+        )
+
+    mounted, with_data = (f"data-{uuid.uuid4().hex[:8]}" for _ in range(2))
+    client.create_volume(with_data)
+    old, _ = await run(runtime, reader(mounted, "old"))
+
+    with pytest.raises(TaskRejected, match=rf"volume {mounted} exists .* other options \(device\)"):
+        await run(runtime, reader(mounted, "new"))
+    with pytest.raises(TaskRejected, match=f"move its data and run `docker volume rm {with_data}`"):
+        await run(runtime, reader(with_data, "new"))
+    await old.remove()
+    new, seen = await run(runtime, reader(mounted, "new"))
+
+    assert seen == "new"
+    await new.remove()
+    for volume in (mounted, with_data):
+        client.remove_volume(volume)

@@ -12,6 +12,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 ALWAYS_FIELD_NUMBER: _builtins.int
 INTERNAL_FIELD_NUMBER: _builtins.int
+BARE_FIELD_NUMBER: _builtins.int
 WORD_FIELD_NUMBER: _builtins.int
 always: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """Written even when empty or absent: Docker has no omitempty on this field, or
@@ -19,5 +20,7 @@ it is a struct, on which Go ignores omitempty.
 """
 internal: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """Not part of Docker's JSON: cluster-internal."""
+bare: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
+"""The only field of its message, and written in its place: for lists of lists."""
 word: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.EnumValueOptions, _builtins.str]
 """Docker's word for the value where it is not the lower-case name with dashes."""

@@ -49,6 +49,34 @@ async def test_nodes_whose_engines_ignore_an_option_are_told_to_the_user() -> No
     ]
 
 
+async def test_an_update_that_changes_the_options_of_a_volume_warns() -> None:
+    desk, spec = make_desk(), a_spec()
+    mount = spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+    mount.volume_options.driver_config.options["device"] = ":/old"
+    created = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    mount.volume_options.driver_config.options["device"] = ":/new"
+    warnings = []
+
+    for _ in range(2):
+        version = desk.store.view.services.get(created.service_id).version.index
+        request = pb.UpdateServiceRequest(service_id=created.service_id, version=version, spec=spec)
+        warnings += (await desk.control.update_service(request)).warnings
+
+    (warning,) = warnings
+    assert warning.startswith("the options of volume data changed")
+
+
+async def test_a_tmpfs_option_that_no_engine_takes_is_refused() -> None:
+    spec = a_spec()
+    mount = spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_TMPFS, target="/tmp")
+    mount.tmpfs_options.options.add(words=["exec,suid"])
+
+    with pytest.raises(InvalidArgument, match="invalid option of the tmpfs at /tmp: use exec or noexec"):
+        await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
+
+
 async def test_a_constraint_that_no_label_can_satisfy_is_told_to_the_user() -> None:
     spec = a_spec()
     spec.task_template.placement.constraints.extend(["node.label.disk==ssd", "node.labels.disk==ssd"])

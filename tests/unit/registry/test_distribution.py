@@ -54,7 +54,14 @@ def registry() -> Iterator[str]:
         yield address
 
 
-@pytest.mark.parametrize("credentials", [Credentials("web", PASSWORD), Credentials(identity_token="kept")])
+@pytest.mark.parametrize(
+    "credentials",
+    [
+        Credentials("web", PASSWORD),
+        Credentials(identity_token="kept"),
+        Credentials.from_header(base64.urlsafe_b64encode(b'{"registrytoken": "abc"}')),
+    ],
+)
 def test_an_image_is_looked_up_with_a_token(registry: str, credentials: Credentials) -> None:
     found = look_up(ImageReference.parse(f"{registry}/team/web:1"), credentials)
 
