@@ -20,7 +20,7 @@ from swarmlet.control import filters
 from swarmlet.control.part import Part, in_turns
 from swarmlet.control.payload_spec import outside_stack, validate_content, validate_payload_spec
 from swarmlet.control.references import find_named
-from swarmlet.control.services import with_spec
+from swarmlet.control.services import store_changed, with_spec
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
 
@@ -184,7 +184,12 @@ def _change(
     if latest.id == new_id or request.spec.data:
         earlier = {version.id for version in table.find("name", found.spec.name)} - {latest.id}
         for service in _users(transaction.view, table.kind, earlier):
-            transaction.update(_with_latest(service, table.kind, earlier, latest.id))
+            try:
+                store_changed(transaction, _with_latest(service, table.kind, earlier, latest.id))
+            except FailedPrecondition as error:
+                raise FailedPrecondition(
+                    f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error.message}"
+                ) from None
 
 
 def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, asked: pb.ConfigSpec | pb.SecretSpec) -> None:

@@ -25,8 +25,10 @@ from swarmlet.control.service_spec import (
 )
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
 
 ROLLBACK_PREVIOUS = "previous"
+_CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
 _PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 _NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
@@ -113,8 +115,7 @@ class Services(Part):
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id)
             _check_references(view, changed.spec)
-            check_allowed(view, changed.spec)
-            transaction.update(changed)
+            store_changed(transaction, changed)
 
         index = await self._commit(request.operation_id, update)
         try:
@@ -202,6 +203,15 @@ def _check_autoscaled(name: str, old: pb.ReplicatedMode, new: pb.ReplicatedMode)
             f"service {name} has between {bounds.min} and {bounds.max} replicas, set by its autoscaling: "
             "change the limits with --autoscale, or turn it off with --autoscale off"
         )
+
+
+def store_changed(transaction: Transaction, changed: pb.Service) -> None:
+    """Every change of a service by a user ends here. Raises FailedPrecondition for forbidden privileges."""
+    check_allowed(transaction.view, changed.spec)
+    # Only the new spec counts as the request's size: a service that was accepted can always be changed.
+    beside_spec = changed.ByteSize() - changed.spec.ByteSize()
+    transaction.bytes_max = min(transaction.bytes_max + beside_spec, _CHANGE_BYTES_MAX)
+    transaction.update(changed)
 
 
 def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:

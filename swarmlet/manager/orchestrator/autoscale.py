@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from math import ceil
 
 from swarmlet.api import pb
+from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Key, Plan, edit
@@ -57,7 +58,11 @@ class Autoscaler:
         wanted = self._wanted(service, shares, now) if is_rested else replicas
         plan = Plan(look_again=now + interval)
         bounded = min(max(wanted, bounds.min), bounds.max)
-        if bounded != replicas:
+        if bounded > replicas and (refused := spec_refusal(view.cluster(), service.spec)):
+            reason = f"needs more replicas, but {refused}"
+            if service.autoscale_status.message != reason:
+                plan.edits.append(_scale(service, replicas, reason, now))
+        elif bounded != replicas:
             plan.edits.append(_scale(service, bounded, _reason(replicas, bounded, bounds, shares), now))
         elif wanted > bounded:
             reason = f"needs more than its maximum of {bounds.max} replicas"

@@ -16,6 +16,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
+from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
 from swarmlet.manager.orchestrator.situation import SETTLE, Situation, SlotTasks
@@ -287,10 +288,11 @@ def _roll_back(tx: Transaction, s: Situation, message: str) -> None:
     if service is None or not service.HasField("previous_spec"):
         return
     missing = _missing(tx.view, service.previous_spec)
+    obstacle = f"{missing} was removed" if missing else spec_refusal(tx.view.cluster(), service.previous_spec)
     with tx.edit(service) as changed:
-        if missing:
+        if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED
-            changed.update_status.message = f"{message}. It cannot be rolled back: {missing} was removed"
+            changed.update_status.message = f"{message}. It cannot be rolled back: {obstacle}"
             return
         # A revision of its own, so that failures of the tasks that ran before it do not count.
         changed.spec_version.index = max(service.version.index, service.spec_version.index + 1)

@@ -8,8 +8,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.control.privileges import asked_privileges
-from tests.builders import a_cluster
+from swarmlet.api.privileges import asked_privileges
+from tests.builders import a_cluster, a_secret
 from tests.unit.control.fakes import Desk, a_spec, make_desk
 
 
@@ -76,3 +76,20 @@ async def test_a_service_is_not_changed_to_more_than_is_allowed() -> None:
 async def test_a_privilege_that_does_not_exist_cannot_be_allowed() -> None:
     with pytest.raises(InvalidArgument, match="unknown privilege 'root': known are privileged, devices"):
         await allow(make_desk(a_cluster()), "root")
+
+
+async def test_a_new_version_of_a_secret_starts_no_tasks_with_privileges_that_were_withdrawn() -> None:
+    secret = a_secret("key")
+    desk = make_desk(a_cluster(), secret)
+    await allow(desk, "privileged")
+    spec = a_powerful_spec(privileged=True)
+    spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key").file.name = "key"
+    await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    await allow(desk)
+    version = desk.store.view.secrets.by_name("key").version.index
+    request = pb.UpdateSecretRequest(secret_id=secret.id, version=version, spec=pb.SecretSpec(data=b"new"))
+
+    with pytest.raises(FailedPrecondition, match=f"service {spec.name} uses the secret .* does not allow"):
+        await desk.control.update_secret(request)
+
+    assert [each.id for each in desk.store.view.secrets] == [secret.id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -397,3 +398,20 @@ async def test_an_update_of_a_version_that_never_was_is_out_of_sequence() -> Non
         await desk.control.update_service(
             pb.UpdateServiceRequest(service_id="web", version=999, spec=a_spec())
         )
+
+
+@pytest.mark.parametrize("size", [800_000, 1_499_000])
+async def test_a_large_service_that_was_accepted_can_be_scaled_and_rolled_back(size: int) -> None:
+    desk, spec = make_desk(), a_spec()
+    spec.labels["large"] = "x" * size
+    made = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    request = partial(pb.UpdateServiceRequest, service_id=made.service_id)
+
+    spec.mode.replicated.replicas = 300
+    done = await desk.control.update_service(request(version=made.index, spec=spec))
+    assert done.service.spec.mode.replicated.replicas == 300
+    done = await desk.control.update_service(request(version=done.index, rollback="previous"))
+
+    spec.labels["large"] = "x" * 1_500_000
+    with pytest.raises(InvalidArgument, match="too large"):
+        await desk.control.update_service(request(version=done.index, spec=spec))

@@ -148,3 +148,15 @@ def test_a_rollback_leaves_as_many_replicas_as_are_needed_now() -> None:
 
         assert len(cluster.running()) == 8
         assert cluster.service().previous_spec.mode.replicated.replicas == 8
+
+
+def test_no_replicas_are_added_with_privileges_that_are_not_allowed_any_more() -> None:
+    service = a_service("web", 1)
+    service.spec.task_template.container_spec.privileges.privileged = True
+    service.spec.mode.replicated.autoscale.CopyFrom(pb.Autoscale(min=3, max=8, cpu_percent=50))
+
+    with Cluster(a_node("a"), service) as cluster:
+        cluster.run(60)
+
+        assert cluster.service().spec.mode.replicated.replicas == 1
+        assert "does not allow" in cluster.service().autoscale_status.message

@@ -606,3 +606,22 @@ def test_a_clock_that_is_set_back_does_not_hold_up_an_update(config: Any) -> Non
         cluster.run(30, until=is_completed(cluster))
 
         assert update_state(cluster) == pb.UPDATE_STATE_COMPLETED
+
+
+def test_a_rollback_to_privileges_that_are_not_allowed_any_more_is_a_pause() -> None:
+    service = a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)
+    service.spec.task_template.container_spec.privileges.privileged = True
+    with settled(service) as cluster:
+
+        def without_privileges(tx: Any) -> None:
+            with tx.edit(cluster.service()) as changed:
+                changed.previous_spec.CopyFrom(changed.spec)
+                changed.spec.task_template.container_spec.ClearField("privileges")
+                changed.spec.task_template.container_spec.image = "crash"
+                changed.spec_version.index += 1
+
+        cluster.commit(without_privileges)
+        cluster.run(60, until=is_paused(cluster))
+
+        assert "cannot be rolled back: this cluster does not allow" in cluster.service().update_status.message
+        assert not cluster.service().spec.task_template.container_spec.privileges.privileged

@@ -1,0 +1,48 @@
+"""Which privileges on hosts a service requests, and which of them the cluster does not allow.
+
+Everything that changes a service's spec asks here: `control` for users, the orchestrator for automatic
+rollbacks and autoscaling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.api import pb
+
+PRIVILEGES: Final = ("privileged", "devices", "security-opt")
+
+
+def spec_refusal(cluster: pb.Cluster | None, spec: pb.ServiceSpec) -> str:
+    """Like `refusal`, for all that the service requests."""
+    return refusal(cluster, asked_privileges(spec.task_template.container_spec.privileges))
+
+
+def refusal(cluster: pb.Cluster | None, asked: Sequence[str]) -> str:
+    """Why these names from PRIVILEGES are refused, and how to allow them; empty if all are allowed."""
+    allowed = set(cluster.spec.allowed_privileges if cluster else ())
+    refused = [word for word in asked if word not in allowed]
+    if not refused:
+        return ""
+    needed = ",".join(word for word in PRIVILEGES if word in allowed or word in refused)
+    return (
+        f"this cluster does not allow services these privileges: {', '.join(refused)}. "
+        f'Allow them with "swarmlet swarm update --allow {needed}"'
+    )
+
+
+def asked_privileges(privileges: pb.Privileges) -> list[str]:
+    """The names from PRIVILEGES that a container with this spec needs."""
+    loosened = (
+        privileges.seccomp.mode not in ("", "default")
+        or privileges.apparmor.mode not in ("", "default")
+        or privileges.selinux_context != pb.SELinuxContext()
+        or privileges.unconfined_system_paths
+    )
+    needed = {
+        "privileged": privileges.privileged,
+        "devices": bool(privileges.devices or privileges.device_requests),
+        "security-opt": loosened,
+    }
+    return [word for word in PRIVILEGES if needed[word]]
