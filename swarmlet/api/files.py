@@ -1,9 +1,11 @@
-"""Writing files so that a crash leaves the old or the new content, never a mixture."""
+"""Writing files so that a crash leaves the old or the new content, never a mixture; and their directories."""
 
 from __future__ import annotations
 
+import errno
 import itertools
 import os
+import stat
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -31,6 +33,34 @@ def replace_file(path: Path, parts: Iterable[bytes], *, mode: int = 0o600) -> No
         aside.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
+
+
+def make_directory(path: Path, mode: int = 0o777) -> None:
+    """Creates the directory and its parents if they are missing. Raises OSError.
+
+    Refuses a path through something that another user has made in a place like /tmp, where all may write:
+    that user could read or replace what is put there.
+    """
+    _refuse_foreign(path)
+    path.mkdir(mode=mode, parents=True, exist_ok=True)
+    # Again: the other user may have been faster.
+    _refuse_foreign(path)
+
+
+def _refuse_foreign(path: Path) -> None:
+    trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}
+    for whole in (path.absolute(), Path(os.path.realpath(path))):
+        for step in (whole, *whole.parents):
+            try:
+                owner, is_shared = step.lstat().st_uid, step.parent.stat().st_mode & stat.S_IWOTH
+            except FileNotFoundError:
+                continue
+            if is_shared and str(owner) not in trusted:
+                raise PermissionError(
+                    errno.EACCES,
+                    f"{step} belongs to user {owner}, and all users may write to {step.parent}: "
+                    "change its owner, or choose another place",
+                )
 
 
 def sync_directory(directory: Path) -> None:

@@ -28,6 +28,7 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.api.files import make_directory
 from swarmlet.api.words import word_of
 from swarmlet.lab import containers, cuts, example, ground, hostroot, images, processes, roots
 from swarmlet.lab import layout as layouts
@@ -376,7 +377,7 @@ async def up(
     if root is not None:
         await asyncio.to_thread(roots.prepare, root)
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(directory, 0o700)
         with exclusive(directory):
             layout.save()
             lab = Lab(layout)

@@ -8,6 +8,7 @@ import socket
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.files import make_directory
 from swarmlet.api.localsocket import bind_private
 
 NOWHERE = "none"
@@ -21,7 +22,7 @@ def open_socket(path: Path, *, group: str, flag: str) -> socket.socket:
     """
     owners = _group_id(group) if group else None
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(path.parent)
         _remove_stale_socket(path, flag)
         listener = bind_private(path)
         if owners is not None:

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.files import replace_file, sync_directory
+from swarmlet.api.files import make_directory, replace_file, sync_directory
 from swarmlet.runtime import memory_notes
 
 FORMAT = 1
@@ -75,7 +75,7 @@ class StateDir:
         self.worker = path / "worker"
         self._saving = threading.Lock()
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directory(path, 0o700)
             self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise FailedPrecondition(f"cannot use the state directory {path}: {error.strerror}") from error

@@ -14,7 +14,7 @@ import re
 import shutil
 from pathlib import Path
 
-from swarmlet.runtime.task_files import TaskFiles, memory_directories
+from swarmlet.runtime.task_files import TaskFiles, is_own_directory, memory_directories
 
 
 def keep_only(owner: str, state: Path) -> None:
@@ -45,7 +45,8 @@ def tidy(state: Path) -> None:
 
 def _remove(link: Path) -> None:
     if name := _noted(link):
-        shutil.rmtree(link.parent / name, ignore_errors=True)
+        if is_own_directory(link.parent / name):
+            shutil.rmtree(link.parent / name, ignore_errors=True)
         link.unlink(missing_ok=True)
 
 

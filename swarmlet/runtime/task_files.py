@@ -7,10 +7,13 @@ written to a disk and never logged. Template functions and context are SwarmKit'
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
 import shutil
+import stat
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -45,6 +48,8 @@ class TaskFiles:
         # Hashed: an owner may be a path, and the name of a directory is all we need.
         name = hashlib.sha256(owner.encode()).hexdigest()[:16]
         self.name = f"swarmlet-{os.getuid()}-{name}"
+        self._lock = threading.Lock()
+        """Keeps the owner's directory from being removed between its check and its use."""
 
     def create(
         self,
@@ -66,14 +71,14 @@ class TaskFiles:
         spec = task.spec.container_spec
         if not spec.secrets and not spec.configs:
             return []
-        root = self._directory()
-        directory = root / task.id
-        shutil.rmtree(directory, ignore_errors=True)
-        root.mkdir(mode=0o700, exist_ok=True)
         is_for_another = owner_ids is not None or root_ids != (0, 0)
-        if is_for_another and os.getuid() == 0:
-            root.chmod(0o711)  # that user must be able to pass, not to list
-        directory.mkdir(mode=0o700)
+        with self._lock:
+            root = self._directory()
+            directory = root / task.id
+            shutil.rmtree(directory, ignore_errors=True)
+            if is_for_another and os.getuid() == 0:
+                root.chmod(0o711)  # that user must be able to pass, not to list
+            directory.mkdir(mode=0o700)
         files = []
         payloads = _Payloads(task, resources, address)
         for number, (word, reference, target) in enumerate(_wanted(spec)):
@@ -96,34 +101,63 @@ class TaskFiles:
     def directory_of(self, task_id: str) -> Path | None:
         """Where the task's files are; None when it has none."""
         for base in memory_directories():
-            if (base / self.name / task_id).is_dir():
+            if is_own_directory(base / self.name) and (base / self.name / task_id).is_dir():
                 return base / self.name / task_id
         return None
 
     def remove(self, task_id: str) -> None:
         """Removes the task's files, and the owner's directory with the last of them."""
-        directory = self.directory_of(task_id)
-        if directory is None:
-            return
-        shutil.rmtree(directory, ignore_errors=True)
-        try:
-            directory.parent.rmdir()
-        except OSError:
-            return  # other tasks still have files
+        with self._lock:
+            directory = self.directory_of(task_id)
+            if directory is None:
+                return
+            shutil.rmtree(directory, ignore_errors=True)
+            with contextlib.suppress(OSError):  # other tasks still have files
+                directory.parent.rmdir()
 
     def remove_all(self) -> None:
         """Removes the files of all tasks, when the owner is gone for good."""
         for base in memory_directories():
-            shutil.rmtree(base / self.name, ignore_errors=True)
+            if is_own_directory(base / self.name):
+                shutil.rmtree(base / self.name, ignore_errors=True)
 
     def _directory(self) -> Path:
+        """The owner's directory, made if it is missing."""
+        taken = []
         for base in memory_directories():
             if is_in_memory(base) and base.is_dir() and os.access(base, os.W_OK | os.X_OK):
-                return base / self.name
+                if _claim(base / self.name):
+                    return base / self.name
+                taken.append(base / self.name)
+        if taken:
+            raise TaskRejected(
+                f"secrets and configs cannot be kept in {taken[0]}, which another user has made: remove it, "
+                "or set $XDG_RUNTIME_DIR to a directory in a tmpfs"
+            )
         raise TaskRejected(
             "secrets and configs need a memory-backed directory: make /dev/shm a tmpfs that this user may "
             "write to, or set $XDG_RUNTIME_DIR to a directory in one"
         )
+
+
+def is_own_directory(path: Path) -> bool:
+    """Whether it is a real directory that only this user can change. Anyone may take a name in /dev/shm."""
+    try:
+        found = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o022
+
+
+def _claim(path: Path) -> bool:
+    """Makes the directory this user's own, if possible."""
+    if not is_own_directory(path):
+        # Root can move aside what another user has put there, who therefore cannot keep tasks from starting.
+        with contextlib.suppress(OSError):
+            path.rename(path.with_name(f"{path.name}.foreign-{os.urandom(4).hex()}"))
+        with contextlib.suppress(FileExistsError):
+            path.mkdir(mode=0o700)
+    return is_own_directory(path)
 
 
 def memory_directories() -> list[Path]:

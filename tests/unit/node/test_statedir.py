@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
 
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.node.sockets import open_socket
 from swarmlet.node.statedir import FORMAT, Membership, StateDir
 
 
@@ -43,3 +45,21 @@ def test_what_a_later_version_adds_to_the_membership_is_no_damage(tmp_path: Path
 
     assert state.membership() == membership
     state.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.parametrize("is_link", [False, True])
+def test_what_another_user_has_made_in_a_shared_place_is_not_used(tmp_path: Path, is_link: bool) -> None:
+    shared, theirs = tmp_path / "tmp", tmp_path / "tmp" / "swarmlet"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    theirs.symlink_to(tmp_path) if is_link else theirs.mkdir()
+    os.lchown(theirs, 12345, 12345)
+
+    with pytest.raises(FailedPrecondition, match="belongs to user 12345"):
+        StateDir(theirs / "state")
+    with pytest.raises(FailedPrecondition, match="belongs to user 12345"):
+        open_socket(theirs / "s.sock", group="", flag="--socket")
+
+    assert not (theirs / "state").exists()
+    StateDir(shared / "mine").close()

@@ -212,3 +212,29 @@ def test_without_the_right_to_make_groups_nothing_is_limited(tmp_path: Path) -> 
 def test_no_limit_needs_no_group(tmp_path: Path) -> None:
     assert ControlGroups("unit-test", tmp_path).create("t1", pb.Resources()) == []
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("kind", ["link", "open to all", "of another user"])
+def test_no_secret_goes_to_a_directory_that_somebody_else_has_prepared(memory: Path, kind: str) -> None:
+    files = TaskFiles("node1")
+    prepared = memory / ("elsewhere" if kind == "link" else files.name)
+    (prepared / "t1").mkdir(parents=True)
+    (prepared / "t1" / "theirs").touch()
+    if kind == "link":
+        (memory / files.name).symlink_to(prepared)
+    elif kind == "open to all":
+        prepared.chmod(0o777)
+    elif os.getuid() == 0:
+        os.chown(prepared, 12345, 12345)
+    else:
+        pytest.skip("only root can give a directory away")
+    inode = prepared.stat().st_ino
+
+    assert files.directory_of("t1") is None
+    files.remove("t1")
+    files.remove_all()
+    secret, _ = files.create(task_with_files(), RESOURCES)
+
+    root = secret.path.parent.parent
+    assert root.stat().st_ino != inode and root.lstat().st_mode == 0o40700
+    assert list(memory.glob("*/t1/theirs"))
