@@ -22,6 +22,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.examples import EXAMPLES
 from swarmlet.cli.offers import ALWAYS, Offer, for_flag, words
+from swarmlet.cli.terminal import escaping_output
 from swarmlet.cli.values import parse_bool
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -415,6 +416,10 @@ class Root(Group):
         return error
 
     def main(self, *args: Any, **kwargs: Any) -> NoReturn:
+        with escaping_output():
+            self._main(*args, **kwargs)
+
+    def _main(self, *args: Any, **kwargs: Any) -> NoReturn:
         kwargs["standalone_mode"] = False
         try:
             result = super().main(*args, **kwargs)

@@ -27,6 +27,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.formatting import STREAMS
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.root import cli
+from swarmlet.cli.terminal import escaped
 
 _OF_THE_PROGRAM = ("lab",)
 """Nouns whose completion depends on the environment of the user's program."""
@@ -85,8 +86,8 @@ def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:
     except (CliError, click.ClickException):
         return pb.CommandPrinted()
     output, errors = (stream.getvalue() for stream in streams)
-    if "\x1b" in output + errors:
-        # Left to the program: click prints escape sequences to terminals only.
+    if escaped(output + errors) != output + errors:
+        # Left to the program, which knows whether it writes to a terminal.
         return pb.CommandPrinted()
     return pb.CommandPrinted(output=output, errors=errors)
 

@@ -12,8 +12,10 @@ from swarmlet.cli.command import Command
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.flags import filter_flag
 from swarmlet.cli.format_template import Fields, Template, to_json
+from swarmlet.cli.formatting import echo_rendered
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, warn
+from swarmlet.cli.terminal import one_line
 from swarmlet.cli.values import parse_moment
 
 _SCOPE = "swarm"
@@ -50,7 +52,7 @@ def events(
         for event in response.events:
             request.after_index = event.index
             if parsed is not None:
-                click.echo(parsed.render(_fields(event)))
+                echo_rendered(parsed.render(_fields(event)), template or "")
             else:
                 click.echo(to_json(_json(event)) if template else _line(event))
 
@@ -63,7 +65,7 @@ def _line(event: pb.Event) -> str:
     offset = f"{at:%z}"
     zone = "Z" if offset == "+0000" else f"{offset[:3]}:{offset[3:]}"
     stamp = f"{at:%Y-%m-%dT%H:%M:%S}.{event.time.nanos:09d}{zone}"
-    return f"{stamp} {event.type} {event.action} {actor}"
+    return one_line(f"{stamp} {event.type} {event.action} {actor}")
 
 
 def _json(event: pb.Event) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from swarmlet.cli.terminal import escaped, one_line, unescaped_stdout
+
 STREAMS = "swarmlet.streams"
 """Key in the `meta` of a command's context: two files that replace standard output and error."""
 
@@ -35,7 +37,7 @@ def write_rows(
     if chosen == "table":
         # The default tables need not wait for the import of Go's templates.
         text = "{ID}" if quiet else "\t".join(f"{{{name}}}" for name in shown or headers)
-        plain = [text.format_map(row) for row in rows]
+        plain = [text.format_map(_cells(row)) for row in rows]
         _write(plain if quiet else _align([text.format_map(headers), *plain]))
         return
     from swarmlet.cli.format_template import HEADER_FUNCTIONS, Row, Template, column_titles
@@ -45,10 +47,15 @@ def write_rows(
     is_table = chosen.startswith("table")
     text = chosen.removeprefix("table").strip(" ").replace("\\t", "\t").replace("\\n", "\n")
     parsed = Template(text)
-    lines = [parsed.render(Row(row)) for row in rows]
+    lines = [parsed.render(Row(_cells(row) if is_table else row)) for row in rows]
     if is_table:
         lines = _align([parsed.render(column_titles(headers), HEADER_FUNCTIONS), *lines])
-    _write(lines)
+    if lines:
+        echo_rendered("\n".join(lines), text)
+
+
+def _cells(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: one_line(value) if isinstance(value, str) else value for key, value in row.items()}
 
 
 def _write(lines: Sequence[str]) -> None:
@@ -65,6 +72,17 @@ def echo(text: str, *, err: bool = False) -> None:
         click.echo(text, err=err)
     else:
         streams[err].write(f"{text}\n")
+
+
+def echo_rendered(text: str, template: str) -> None:
+    """Prints the output of a `--format`: exactly for scripts, on terminals with the template's colours only."""
+    context = click.get_current_context(silent=True)
+    if context is not None and STREAMS in context.meta:
+        echo(text)
+        return
+    out = unescaped_stdout()
+    has_colours = any(mark in template for mark in ("\x1b", "\\033", "\\x1b", "\\u001b"))
+    click.echo(escaped(text, keeps_colours=has_colours) if out.isatty() else text, file=out)
 
 
 def _align(lines: Sequence[str]) -> list[str]:

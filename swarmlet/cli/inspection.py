@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from swarmlet.cli.command import BoolFlag
 from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
 from swarmlet.cli.flags import template_flag, together
-from swarmlet.cli.formatting import echo
+from swarmlet.cli.formatting import echo, echo_rendered
 from swarmlet.cli.options import GlobalOptions
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def inspect(
     errors = failures_of(lambda reference: found.append(fetch(client, reference)), references)
     if parsed is not None:
         for each in found:
-            echo(parsed.render(struct_of(each)))
+            echo_rendered(parsed.render(struct_of(each)), template or "")
         if not found:
             echo("")
     else:

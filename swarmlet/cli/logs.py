@@ -20,6 +20,7 @@ from swarmlet.cli.offers import names
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.tasks import Names
+from swarmlet.cli.terminal import one_line
 from swarmlet.cli.values import parse_moment, parse_uint, short_id
 
 ALL_LINES = -1
@@ -224,7 +225,7 @@ def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], given: Mapping
     head += prefix(line)
     if given["details"]:
         head += ",".join(f"{key}={value}" for key, value in sorted(line.details.items())) + " "
-    click.echo(head.encode() + line.data, file=out)
+    click.echo(one_line(head).encode() + line.data, file=out)
 
 
 def _timestamp(line: pb.LogLine) -> str:

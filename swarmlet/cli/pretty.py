@@ -78,7 +78,12 @@ def pretty_service(service: pb.Service) -> str:
     lines.append(f"Endpoint Mode:\t{word_of(pb.EndpointMode, spec.endpoint_spec.mode)}")
     lines += _ports(service.endpoint.ports)
     lines += _healthcheck(container)
-    return "\n".join(lines)
+    return _joined(lines)
+
+
+def _joined(lines: Iterable[str]) -> str:
+    """A line end in a value must not pass for the next field."""
+    return "\n".join(line.replace("\n", "\\n") for line in lines)
 
 
 def _mode(mode: pb.ServiceMode) -> Iterator[str]:
@@ -301,9 +306,9 @@ def _node(node: pb.Node) -> str:
         subject, key = (
             b64encode(each).decode() for each in (tls.cert_issuer_subject, tls.cert_issuer_public_key)
         )
-        lines += ["TLS Info:", " TrustRoot:", tls.trust_root]
+        lines += ["TLS Info:", " TrustRoot:", *tls.trust_root.split("\n")]
         lines += [f" Issuer Subject:\t{subject}", f" Issuer Public Key:\t{key}"]
-    return "\n".join(lines)
+    return _joined(lines)
 
 
 def _manager_status(node: pb.Node) -> Iterator[str]:
@@ -335,6 +340,6 @@ def _payload(found: pb.Secret | pb.Config) -> str:
             f"Created at:            \t{_moment(found.created_at)}",
             f"Updated at:            \t{_moment(found.updated_at)}",
             "Data:",
-            found.spec.data.decode(errors="replace"),
+            *found.spec.data.decode(errors="replace").split("\n"),
         ]
-    return "\n".join(lines)
+    return _joined(lines)

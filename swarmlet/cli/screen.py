@@ -7,6 +7,8 @@ import shutil
 import sys
 from typing import TextIO
 
+from swarmlet.cli.terminal import escaped, one_line, unescaped_stdout
+
 _BAR_WIDTH = 50
 _LINE_WIDTH_WITH_BAR = 80
 
@@ -48,7 +50,7 @@ def display_for(*, quiet: bool) -> Display:
     if quiet:
         return Display()
     can_move = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    return TerminalDisplay(sys.stdout) if can_move else PlainDisplay(sys.stdout)
+    return TerminalDisplay(unescaped_stdout()) if can_move else PlainDisplay(sys.stdout)
 
 
 class PlainDisplay(Display):
@@ -143,7 +145,7 @@ class TerminalDisplay(Display):
 
 
 def _labelled(name: str, text: str) -> str:
-    return f"{name}: {text}" if name else text
+    return one_line(f"{name}: {text}") if name else escaped(text)
 
 
 def _bar(share: float) -> str:

@@ -15,6 +15,7 @@ from swarmlet.cli.formatting import write_rows
 from swarmlet.cli.offers import names
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import hostnames, warn
+from swarmlet.cli.terminal import unescaped_stdout
 from swarmlet.cli.values import format_bytes, format_size, natural_key, short_id
 
 _HEADERS = {
@@ -79,7 +80,7 @@ def stats(
             for silent in [key for key, at in heard_at.items() if now - at > SILENT_SECONDS_MAX]:
                 del tasks[silent], heard_at[silent]
             if sys.stdout.isatty():
-                click.echo(_CLEAR, nl=False)
+                click.echo(_CLEAR, nl=False, file=unescaped_stdout())
             draw()
     if not request.follow:
         draw()
