@@ -34,6 +34,7 @@ MTU_OPTION = "com.docker.network.driver.mtu"
 """For overlays, as in Docker: the MTU of the path between nodes, not that of containers."""
 IPV4_MTU_MIN = 68
 """RFC 791."""
+MTU_MIN = 68
 IPV6_MTU_MIN = 1280
 """RFC 8200. With less the kernel has no IPv6 on an interface."""
 VXLAN_OVERHEAD = 50
@@ -189,3 +190,10 @@ def is_encrypted(network: pb.Network) -> bool:
 
 def needs_ingress(endpoint: pb.EndpointSpec) -> bool:
     return any(port.publish_mode == pb.PUBLISH_MODE_INGRESS for port in endpoint.ports)
+
+
+def unused_options(spec: pb.NetworkSpec) -> list[str]:
+    """Options that are only stored, as in Docker, where some tools keep their own data in them."""
+    known = (ENCRYPTED_OPTION, MTU_OPTION, VXLAN_IDS_OPTION)
+    of_overlay = spec.driver_configuration.options if driver_of(spec) == OVERLAY else ()
+    return sorted([*(name for name in of_overlay if name not in known), *spec.ipam_options.driver.options])

@@ -105,6 +105,8 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         _ipam_configs(given["subnet"], given["ip_range"], given["gateway"], _pairs(given["aux_address"]))
     )
     click.echo(options.connect().create(spec).network_id)
+    if unused := unused_options(spec):
+        click.echo(f"WARNING: these options are stored, but have no effect: {', '.join(unused)}", err=True)
 
 
 def _pairs(texts: Iterable[str]) -> dict[str, str]:

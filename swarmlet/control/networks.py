@@ -12,6 +12,7 @@ from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.network_spec import (
     POOL_OVERLAPS,
+    check_overlay_options,
     fill_network_defaults,
     make_canonical,
     validate_network_spec,
@@ -119,6 +120,7 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     present = view.ingress_network() if network.spec.ingress else None
     if present is not None:
         raise AlreadyExists(f"ingress network ({present.id}) is already present")
+    check_overlay_options(network.spec)
     _check_pools(view, network)
 
 

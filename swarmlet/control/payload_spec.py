@@ -33,7 +33,16 @@ def validate_payload_spec(spec: pb.ConfigSpec | pb.SecretSpec) -> None:
         raise InvalidArgument(
             f'plugin "{spec.driver.name}" not found: secrets have no drivers, give the data instead'
         )
+    validate_templating(spec.templating)
     validate_content(spec)
+
+
+def validate_templating(driver: pb.Driver) -> None:
+    """Raises InvalidArgument."""
+    if driver.options:
+        raise InvalidArgument(
+            f"the template driver has no options: remove {', '.join(sorted(driver.options))}"
+        )
 
 
 def validate_content(spec: pb.ConfigSpec | pb.SecretSpec) -> None:

@@ -18,7 +18,12 @@ from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
 from swarmlet.control.part import Part, in_turns
-from swarmlet.control.payload_spec import outside_stack, validate_content, validate_payload_spec
+from swarmlet.control.payload_spec import (
+    outside_stack,
+    validate_content,
+    validate_payload_spec,
+    validate_templating,
+)
 from swarmlet.control.references import find_named
 from swarmlet.control.services import store_changed, with_spec
 from swarmlet.store.tables import Table, Tables, kind_of
@@ -198,7 +203,8 @@ def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, asked: pb.ConfigSpec | pb.Secr
     spec.labels.clear()
     spec.labels.update(asked.labels)
     spec.data = asked.data or spec.data
-    if asked.HasField("templating"):
+    if asked.HasField("templating") and asked.templating != spec.templating:
+        validate_templating(asked.templating)
         spec.templating.CopyFrom(asked.templating)
     if not spec.templating.name:
         spec.ClearField("templating")

@@ -32,7 +32,7 @@ AUTOSCALE_WINDOW_SECONDS_MAX = 3_600
 REPLICAS_MAX = 100_000
 """Every manager keeps every task in memory; a larger number is probably a typing error."""
 _COUNT_MAX = 2**63 - 1
-_TEMPLATES_CHECKED_MAX = 4096
+TEMPLATES_CHECKED_MAX = 4096
 """In characters. The leader has no time to check longer ones: their errors are reported by each task."""
 
 _NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?")
@@ -152,7 +152,7 @@ def _validate_templates(spec: pb.ServiceSpec) -> None:
     """Expands the templates with placeholders for a task and its node, which do not exist yet."""
     container = spec.task_template.container_spec
     size = sum(len(text) for text in (container.hostname, *container.env) if "{{" in text)
-    if size + sum(mount.ByteSize() for mount in container.mounts) > _TEMPLATES_CHECKED_MAX:
+    if size + sum(mount.ByteSize() for mount in container.mounts) > TEMPLATES_CHECKED_MAX:
         return
     task = pb.Task(
         id="taskid",
@@ -174,16 +174,6 @@ def _validate_resources(resources: pb.Resources) -> None:
         raise InvalidArgument(f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB")
     if resources.pids < 0:
         raise InvalidArgument(f"invalid pids value {resources.pids}: Must not be negative")
-
-
-def check_generic_resources(task: pb.TaskSpec) -> None:
-    """Raises InvalidArgument for a negative reservation, which would add to what a node has."""
-    for resource in task.resources.reservations.generic_resources:
-        asked = resource.discrete
-        if asked.value < 0:
-            raise InvalidArgument(
-                f"invalid generic-resource value {asked.kind}={asked.value}: Must be at least 0"
-            )
 
 
 def _validate_swap(resources: pb.ResourceRequirements) -> None:

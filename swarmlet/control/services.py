@@ -18,8 +18,8 @@ from swarmlet.control.part import Part
 from swarmlet.control.ports import check_ports
 from swarmlet.control.privileges import check_allowed
 from swarmlet.control.references import find_named
+from swarmlet.control.service_settings import check_settings
 from swarmlet.control.service_spec import (
-    check_generic_resources,
     fill_defaults,
     validate_service_spec,
 )
@@ -70,7 +70,7 @@ class Services(Part):
             view = self.store.view
             asked.name = invent_name(self.rng, lambda name: view.services.by_name(name) is not None)
         validate_service_spec(asked)
-        check_generic_resources(asked.task_template)
+        check_settings(asked)
 
         def create(transaction: Transaction) -> None:
             if transaction.get(pb.Service, service_id) is not None:
@@ -186,10 +186,7 @@ def updated_spec(view: Tables, current: pb.Service, asked: pb.ServiceSpec) -> pb
     if spec.mode.WhichOneof("mode") != current.spec.mode.WhichOneof("mode"):
         raise FailedPrecondition("service mode change is not allowed")
     validate_service_spec(spec)
-    before, after = (s.task_template.resources.reservations for s in (current.spec, spec))
-    if after.generic_resources != before.generic_resources:
-        # Earlier versions accepted negative ones.
-        check_generic_resources(spec.task_template)
+    check_settings(spec, current.spec)
     _check_autoscaled(spec.name, current.spec.mode.replicated, spec.mode.replicated)
     resolve_networks(view, spec)
     return spec

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 from urllib.parse import urlsplit
 
 from aiohttp import web
 from aiohttp.typedefs import Middleware
+
+from swarmlet.api.addresses import is_ip_address
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -40,7 +41,7 @@ def guard(names: Collection[str]) -> Middleware:
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
         host = _host_of(request.host)
-        if host not in known and not _is_address(host):
+        if host not in known and not is_ip_address(host):
             return web.Response(
                 status=421,
                 text=f"The dashboard does not know the name {host!r}: use the address, or start the daemon "
@@ -64,14 +65,6 @@ def _host_of(authority: str) -> str:
         return (urlsplit(f"//{authority}").hostname or "").rstrip(".")
     except ValueError:
         return ""
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _is_same_origin(request: web.Request) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 from google.protobuf.message import Message
 
+from swarmlet.api.addresses import is_ip_address
 from swarmlet.api.dockerjson import to_docker
 
 AT_ONCE_MAX: Final = 50
@@ -34,9 +35,14 @@ async def listing(messages: Sequence[M], show: Callable[[M], Any] = to_docker) -
     return _of_json(write() if len(messages) <= AT_ONCE_MAX else await asyncio.to_thread(write), 200)
 
 
-def name_isolation(task: dict[str, Any]) -> None:
-    """Adds the isolation that Docker reports for every task's spec, although Linux has only one."""
-    task.get("ContainerSpec", {}).setdefault("Isolation", "default")
+def adapt_task_spec(task: dict[str, Any]) -> None:
+    """Makes the JSON of a task's spec what Docker's clients expect."""
+    container = task.get("ContainerSpec", {})
+    # Docker always reports it, although Linux has only one.
+    container.setdefault("Isolation", "default")
+    # Earlier versions stored any text. Clients from Docker 29 on fail to read a whole list because of one.
+    if servers := container.get("DNSConfig", {}).get("Nameservers"):
+        servers[:] = filter(is_ip_address, servers)
 
 
 def refusal(status: int, text: str) -> web.Response:

@@ -11,7 +11,7 @@ from swarmlet.api.defaults import with_defaults
 from swarmlet.api.dockerjson import to_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.control.doors import pin_image
-from swarmlet.engineapi.answers import answer, done, listing, name_isolation
+from swarmlet.engineapi.answers import adapt_task_spec, answer, done, listing
 from swarmlet.engineapi.asked import filters_of, message_of, object_version, strict_flag
 from swarmlet.engineapi.images import pins_itself, registry_auth
 from swarmlet.engineapi.node import control_of, node_of
@@ -125,7 +125,7 @@ def _shown_spec(spec: pb.ServiceSpec) -> dict[str, Any]:
     shown = to_docker(spec)
     task = shown.setdefault("TaskTemplate", {})
     task.setdefault("Runtime", "container")
-    name_isolation(task)
+    adapt_task_spec(task)
     # Proxies and Terraform look for the mode, which Docker's own program always sends.
     shown.setdefault("EndpointSpec", to_docker(spec.endpoint_spec))
     return shown

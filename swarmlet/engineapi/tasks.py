@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.dockerjson import to_docker
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.engineapi.answers import answer, listing, name_isolation
+from swarmlet.engineapi.answers import adapt_task_spec, answer, listing
 from swarmlet.engineapi.asked import filters_of
 from swarmlet.engineapi.node import control_of, node_of
 
@@ -64,7 +64,7 @@ async def inspect(request: web.Request) -> web.Response:
 
 def _shown(task: pb.Task) -> dict[str, Any]:
     shown = to_docker(task)
-    name_isolation(shown.get("Spec", {}))
+    adapt_task_spec(shown.get("Spec", {}))
     return shown
 
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from swarmlet.api import pb
+from swarmlet.api.addresses import is_ip_address
 from swarmlet.api.defaults import with_defaults
 from swarmlet.runtime.docker_connection import Version
 
@@ -64,6 +65,9 @@ def keep_unsaid(asked: pb.ServiceSpec, current: pb.ServiceSpec, version: Version
     for port, known_port in _known(asked.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
         for name in ("host_ip", "source"):
             _keep(port, known_port, [], name)
+    for server in asked.task_template.container_spec.dns_config.nameservers:
+        if not is_ip_address(server):
+            return  # It is to be refused, not taken for the present form.
     _keep_form(asked, current)
 
 
@@ -89,6 +93,9 @@ def _meant(spec: pb.ServiceSpec) -> pb.ServiceSpec:
         task.ClearField("runtime")
     if task.container_spec.isolation == "default":
         task.container_spec.ClearField("isolation")
+    if servers := task.container_spec.dns_config.nameservers:
+        # Clients are not shown the others.
+        servers[:] = [server for server in servers if is_ip_address(server)]
     if not task.container_spec.dns_config.ByteSize():
         task.container_spec.ClearField("dns_config")
     return meant

@@ -18,7 +18,8 @@ from swarmlet.control.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.networks import check_new_network, resolve_networks
 from swarmlet.control.ports import check_ports
 from swarmlet.control.privileges import check_allowed
-from swarmlet.control.service_spec import check_generic_resources, fill_defaults
+from swarmlet.control.service_settings import check_settings
+from swarmlet.control.service_spec import fill_defaults
 from swarmlet.control.services import updated_spec
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
@@ -139,7 +140,7 @@ def _check_service(view: Tables, asked: pb.ServiceSpec, current: pb.Service | No
     else:
         spec = deepcopy(asked)
         fill_defaults(spec)
-        check_generic_resources(spec.task_template)
+        check_settings(spec)
         resolve_networks(view, spec)
     check_allowed(view, spec)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:

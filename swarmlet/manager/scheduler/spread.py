@@ -13,9 +13,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import ENGINE_LABEL_PREFIX, NODE_LABEL_PREFIX, node_fact
+from swarmlet.api.constraints import node_fact
 from swarmlet.manager.scheduler.filters import Pipeline
 from swarmlet.manager.scheduler.ledger import Booking, NodeAccount
+
+_ANY_NODE = pb.Node()
 
 FAILURES_MAX = 5
 """From so many recent failures on, a node is avoided."""
@@ -103,6 +105,6 @@ class Branch:
 
 
 def spread_labels(task: pb.Task) -> list[str]:
-    """The labels over which the service is spread; as in SwarmKit, other preferences are ignored."""
+    """The keys over which the service is spread, as in constraints. Earlier versions stored unknown ones."""
     descriptors = (p.spread.spread_descriptor for p in task.spec.placement.preferences)
-    return [d for d in descriptors if d.lower().startswith((NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX))]
+    return [d for d in descriptors if node_fact(_ANY_NODE, d) is not None]
