@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import quote_plus
 
+from swarmlet.api.quantities import format_duration
+
 Functions = Mapping[str, Callable[..., Any]]
 
 _VERB = re.compile(r"%(?P<form>[-+0]*\d{0,3}(?:\.\d{1,2})?)(?P<verb>[svdtqf%])")
@@ -30,6 +32,15 @@ class Encoded(str):
     """Bytes as JSON has them, in base64. `printf "%s"` shows the bytes themselves, as in Go."""
 
     __slots__ = ()
+
+
+class Duration(int):
+    """Nanoseconds that print as Go's time.Duration does, "1m30s", but stay a number in JSON and for `%d`."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return format_duration(int(self))
 
 
 def go_text(value: Any) -> str:
@@ -78,6 +89,8 @@ def _printf(pattern: str, *values: Any) -> str:
         # Flags, width and precision mean the same in Python.
         if match["verb"] == "f":
             return f"%{match['form']}f" % float(value or 0)
+        if isinstance(value, Duration) and match["verb"] != "d":
+            value = str(value)
         if isinstance(value, int) and not isinstance(value, bool):
             return f"%{match['form']}d" % value
         if isinstance(value, Encoded):

@@ -17,13 +17,13 @@ _PORTS_PER_FLAG_MAX = 65535
 
 def parse_port(text: str) -> list[pb.PortConfig]:
     """`published=8080,target=80,protocol=tcp,mode=ingress`, with `source=preserve` and `host_ip=192.0.2.1`
-    where asked for, or `[192.0.2.1:]8080:80/tcp`, ranges included.
+    where asked for, or `[192.0.2.1:]8080:80/tcp`. Both forms take ranges of ports.
     """
-    return [_long_port(text)] if LONG_SYNTAX.search(text) else _short_ports(text)
+    return _long_ports(text) if LONG_SYNTAX.search(text) else _short_ports(text)
 
 
-def _long_port(text: str) -> pb.PortConfig:
-    port = pb.PortConfig()
+def _long_ports(text: str) -> list[pb.PortConfig]:
+    port, numbers = pb.PortConfig(), {"target": [0], "published": [0]}
     for field in parse_fields(text):
         key, value = parse_pair(field)
         value = value.lower()
@@ -35,10 +35,9 @@ def _long_port(text: str) -> pb.PortConfig:
             if value not in _PUBLISH_MODES:
                 raise ValueError(f"invalid publish mode value ({value}): must be either 'ingress' or 'host'")
             port.publish_mode = _PUBLISH_MODES[value]
-        elif key == "target":
-            port.target_port = _long_port_number("target", value)
-        elif key == "published":
-            port.published_port = _long_port_number("published", value)
+        elif key in numbers:
+            is_range = value.find("-") > 0
+            numbers[key] = _range(f"{key} port range", value) if is_range else [_long_port_number(key, value)]
         elif key == "source":
             if value not in _PORT_SOURCES:
                 raise ValueError(f"invalid source value ({value}): must be either 'masquerade' or 'preserve'")
@@ -47,9 +46,19 @@ def _long_port(text: str) -> pb.PortConfig:
             port.host_ip = _host_ip(value)
         else:
             raise ValueError(f"invalid field key: {key}")
-    if port.target_port == 0:
+    targets, published = numbers["target"], numbers["published"]
+    if targets == [0]:
         raise ValueError("missing mandatory field 'target'")
-    return port
+    if published == [0]:
+        published *= len(targets)
+    if len(targets) == 1:
+        targets *= len(published)
+    if len(targets) != len(published):
+        raise ValueError(f"invalid ranges: {len(published)} published ports for {len(targets)} target ports")
+    ports = [pb.PortConfig(published_port=p, target_port=t) for p, t in zip(published, targets, strict=True)]
+    for each in ports:
+        each.MergeFrom(port)
+    return ports
 
 
 def _long_port_number(which: str, text: str) -> int:

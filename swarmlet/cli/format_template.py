@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import gotemplate
 from swarmlet.api.dockerjson import to_docker
-from swarmlet.api.gofunctions import Encoded, Functions, go_text
+from swarmlet.api.gofunctions import Duration, Encoded, Functions, go_text
 from swarmlet.api.gotemplate import Fields, Method
 from swarmlet.cli.errors import CliError
 
@@ -146,6 +146,8 @@ class _Struct(Fields):
         field = self._fields.get(name)
         if field is not None and field.type == field.TYPE_BYTES:
             return Encoded(value)
+        if field is not None and field.name.endswith("_ns") and value is not None:
+            return Duration(value)
         if field is None or field.message_type is None or _is_map(field):
             return value
         if isinstance(value, list):

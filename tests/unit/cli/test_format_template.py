@@ -138,3 +138,18 @@ def test_printf_shows_the_content_of_a_config_as_text() -> None:
 
     assert Template('{{printf "%s" .Spec.Data}}').render(shown) == "grüß dich\n"
     assert Template("{{json .Spec.Data}}").render(shown) == '"Z3LDvMOfIGRpY2gK"'
+
+
+@pytest.mark.parametrize(
+    ("text", "printed"),
+    [
+        ("{{.Delay}} {{.Monitor}}", "0s 1m30s"),
+        ('{{printf "%s %v %d" .Monitor .Monitor .Monitor}}', "1m30s 1m30s 90000000000"),
+        ("{{json .Monitor}} {{gt .Monitor 5}}", "90000000000 true"),
+    ],
+)
+def test_durations_print_as_in_go(text: str, printed: str) -> None:
+    config = struct_of(pb.UpdateConfig(monitor_ns=90 * 10**9))
+
+    assert Template(text).render(config) == printed
+    assert '"Monitor":90000000000' in Template("json").render(config)

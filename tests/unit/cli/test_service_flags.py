@@ -10,6 +10,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.ports import parse_port
 from swarmlet.cli.pretty import pretty_service
 from tests.builders import a_secret
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, service
@@ -586,3 +587,21 @@ def test_delays_that_grow_and_sticky_volumes_are_given_and_taken_back(daemon: Fa
     spec = changed(daemon, given, "--restart-max-delay", "0s", "--sticky-volumes=false")
     assert "MaxDelay" not in spec["TaskTemplate"]["RestartPolicy"]
     assert spec["TaskTemplate"]["Placement"] == {}
+
+
+@pytest.mark.parametrize(
+    ("long", "short"),
+    [
+        ("published=8000-8002,target=80-82", "8000-8002:80-82"),
+        ("published=8000-8002,target=80", "8000-8002:80"),
+        ("target=80-82", "80-82"),
+    ],
+)
+def test_the_long_form_of_publish_takes_ranges_as_the_short_one_does(long: str, short: str) -> None:
+    expected = parse_port(f"{short}/udp")
+    for port in expected:
+        port.publish_mode = pb.PUBLISH_MODE_HOST
+
+    assert parse_port(f"{long},protocol=udp,mode=host") == expected
+    with pytest.raises(ValueError, match="2 published ports for 3 target ports"):
+        parse_port("published=8000-8001,target=80-82")
