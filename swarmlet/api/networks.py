@@ -34,7 +34,6 @@ MTU_OPTION = "com.docker.network.driver.mtu"
 """For overlays, as in Docker: the MTU of the path between nodes, not that of containers."""
 IPV4_MTU_MIN = 68
 """RFC 791."""
-MTU_MIN = 68
 IPV6_MTU_MIN = 1280
 """RFC 8200. With less the kernel has no IPv6 on an interface."""
 VXLAN_OVERHEAD = 50

@@ -75,7 +75,7 @@ def echo(text: str, *, err: bool = False) -> None:
 
 
 def echo_rendered(text: str, template: str) -> None:
-    """Prints the output of a `--format`: exactly for scripts, on terminals with the template's colours only."""
+    """Prints the output of a `--format`: exactly for scripts, escaped on terminals except for colours."""
     context = click.get_current_context(silent=True)
     if context is not None and STREAMS in context.meta:
         echo(text)

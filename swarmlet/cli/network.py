@@ -104,6 +104,8 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     spec.ipam_options.configs.extend(
         _ipam_configs(given["subnet"], given["ip_range"], given["gateway"], _pairs(given["aux_address"]))
     )
+    from swarmlet.api.networks import unused_options
+
     click.echo(options.connect().create(spec).network_id)
     if unused := unused_options(spec):
         click.echo(f"WARNING: these options are stored, but have no effect: {', '.join(unused)}", err=True)

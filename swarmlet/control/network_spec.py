@@ -96,13 +96,10 @@ def validate_network_spec(spec: pb.NetworkSpec) -> None:
 
 
 def check_overlay_options(spec: pb.NetworkSpec) -> None:
-    """Raises InvalidArgument for options of a new, valid network that would silently have no effect."""
+    """Raises InvalidArgument for a misspelt option that would leave a new network unencrypted."""
     if networks.driver_of(spec) != networks.OVERLAY:
         return
-    options = spec.driver_configuration.options
-    if 0 < int(options.get(networks.MTU_OPTION) or 0) < networks.MTU_MIN:
-        raise InvalidArgument(f"invalid option {networks.MTU_OPTION}: an MTU is at least {networks.MTU_MIN}")
-    for name in options:
+    for name in spec.driver_configuration.options:
         if name != networks.ENCRYPTED_OPTION and name.strip().lower().startswith("encr"):
             raise InvalidArgument(f'unknown option "{name}": use "--opt encrypted" to encrypt the network')
 

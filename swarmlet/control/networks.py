@@ -114,7 +114,7 @@ def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def check_new_network(view: Tables, network: pb.Network) -> None:
-    """Raises AlreadyExists or InvalidArgument for a network that conflicts with an existing one."""
+    """Raises AlreadyExists or InvalidArgument for a network that cannot be added to the others."""
     if view.networks.by_name(network.spec.name) is not None:
         raise AlreadyExists(f"network with name {network.spec.name} already exists")
     present = view.ingress_network() if network.spec.ingress else None

@@ -163,7 +163,8 @@ def _change(
 
     Data and a template driver that the request leaves out stay, but a driver without a name removes the
     present one; labels are always replaced. Raises Conflict when the request's version is not the present
-    one, FailedPrecondition when a stack would undo a change made outside it, and InvalidArgument.
+    one, FailedPrecondition when a stack would undo a change made outside it or a service may not be
+    updated, and InvalidArgument.
     """
     if found.version.index != request.version or found.replaced_by:
         raise Conflict("update out of sequence")
@@ -193,7 +194,7 @@ def _change(
                 store_changed(transaction, _with_latest(service, table.kind, earlier, latest.id))
             except FailedPrecondition as error:
                 raise FailedPrecondition(
-                    f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error.message}"
+                    f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error}"
                 ) from None
 
 

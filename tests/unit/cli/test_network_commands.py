@@ -421,3 +421,14 @@ def test_ls_shows_single_labels(networked: FakeDaemon) -> None:
     assert '"Label"' not in networked.run("network", "ls", "--format", "json").stdout
     wrong = networked.run("network", "ls", "--format", '{{.Name "tier"}}')
     assert "Name is not a method but has arguments" in wrong.stderr
+
+
+def test_options_without_effect_are_named(cluster) -> None:
+    flags = ("-d", "overlay", "--opt", "o=p", "--opt", "encrypted", "--ipam-opt", "a=b")
+
+    result = cluster.run("network", "create", *flags, "back")
+
+    assert (result.exit_code, result.stderr) == (
+        0,
+        "WARNING: these options are stored, but have no effect: a, o\n",
+    )

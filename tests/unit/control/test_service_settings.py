@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.api import networks, pb
+from swarmlet.api import pb
 from swarmlet.api.dockerjson import from_docker
 from swarmlet.api.errors import InvalidArgument
 from tests.builders import a_cluster, a_config, a_service, a_task
@@ -72,8 +72,8 @@ async def test_dockers_clients_are_not_shown_a_stored_name_server_that_they_cann
         assert api.desk.store.view.services.by_name("web").spec.task_template == service.spec.task_template
 
 
-@pytest.mark.parametrize("options", [{"encrypt": ""}, {"Encrypted": "true"}, {networks.MTU_OPTION: "50"}])
-async def test_options_that_an_overlay_would_ignore_are_refused(options) -> None:
+@pytest.mark.parametrize("options", [{"encrypt": ""}, {"Encrypted": "true"}])
+async def test_a_misspelt_option_for_encryption_is_refused(options) -> None:
     spec = pb.NetworkSpec(name="back", driver_configuration=pb.Driver(options=options))
 
     with pytest.raises(InvalidArgument, match=next(iter(options))):

@@ -470,3 +470,11 @@ def test_a_task_whose_node_was_removed_before_it_was_confirmed_waits_quietly() -
     (task,) = store.view.tasks
     assert task.status.state == pb.TASK_STATE_PENDING
     assert task.status.err == ""
+
+
+def test_tasks_are_spread_over_facts_of_nodes_that_are_not_labels() -> None:
+    manager, workers = a_node("m", role=pb.NODE_ROLE_MANAGER), [a_node(f"w{i}") for i in range(3)]
+    service = a_service(task_template=spreading("node.role"))
+    store = schedule(manager, *workers, service, *(a_waiting_task(service, i) for i in range(1, 9)))
+
+    assert placed(store, service)[manager.id] == 4
