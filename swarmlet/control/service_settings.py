@@ -26,6 +26,14 @@ def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) 
     for reason in _refusals(spec):
         if reason not in known:
             raise InvalidArgument(reason)
+    generic = spec.task_template.resources.reservations.generic_resources
+    if current is None or generic != current.task_template.resources.reservations.generic_resources:
+        for asked in (resource.discrete for resource in generic):
+            # A negative reservation would add to what a node has.
+            if asked.value < 0:
+                raise InvalidArgument(
+                    f"invalid generic-resource value {asked.kind}={asked.value}: Must be at least 0"
+                )
 
 
 def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
@@ -72,10 +80,6 @@ def _of_resources(resources: pb.ResourceRequirements) -> Iterator[str]:
         yield "pids can be limited, but not reserved"
     if resources.limits.generic_resources:
         yield "generic resources can be reserved, but not limited"
-    for resource in resources.reservations.generic_resources:
-        # A negative reservation would add to what a node has.
-        if (asked := resource.discrete).value < 0:
-            yield f"invalid generic-resource value {asked.kind}={asked.value}: Must be at least 0"
 
 
 def _of_profiles(privileges: pb.Privileges) -> Iterator[str]:

@@ -160,7 +160,7 @@ def test_what_only_the_program_knows_is_completed_by_it(daemon: FakeDaemon, line
 def test_what_only_terminals_are_to_get_is_left_to_the_program(daemon: FakeDaemon) -> None:
     daemon.nodes[0].description.hostname = "\x1b[1mone"
 
-    assert not ran(["node", "ls"], environment(daemon))
+    assert not ran(["node", "ls", "--format", "{{.Hostname}}"], environment(daemon))
 
 
 def test_a_long_list_is_left_to_the_program(daemon: FakeDaemon) -> None:
