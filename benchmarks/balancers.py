@@ -1,10 +1,10 @@
 """What a balancer costs on a node with many services: a full sync, one change, a look at the kernel.
 
-nftables runs in a network namespace of its own. IPVS runs with --inside in a user-mode
-Linux kernel, which has one processor and where system calls cost a multiple: its figures
+nftables runs in a network namespace of its own. IPVS runs with --inside in Debian's stock
+kernel under QEMU, on one emulated processor where everything costs a multiple: its figures
 are an upper bound, and each table says what a call and the start of a program cost where
 it was measured. On a kernel that has IPVS, --native measures both here. Needs root and
-nftables, or user-mode-linux and kmod.
+nftables, or what tests/ipvs needs.
 """
 
 from __future__ import annotations
@@ -165,8 +165,8 @@ def in_own_namespace(work: Callable[[], None]) -> None:
 
 
 def run_inside(arguments: Sequence[str]) -> str:
-    """Runs this script with --native ipvs in a user-mode Linux kernel; returns its table."""
-    from tests.ipvs.uml import Kernel, why_not
+    """Runs this script with --native ipvs in Debian's stock kernel; returns its table."""
+    from tests.ipvs.qemu import OUT, Kernel, why_not
 
     reason = why_not()
     if reason is not None:
@@ -177,13 +177,13 @@ def run_inside(arguments: Sequence[str]) -> str:
         kernel.start(
             [sys.executable, "-m", "benchmarks.balancers", "--native", "ipvs", *arguments],
             directory=Path(__file__).resolve().parents[1],
-            **{_RESULT: str(result)},
+            **{_RESULT: str(OUT / result.name)},
         )
         deadline = time.monotonic() + INSIDE_SECONDS_MAX
         while kernel.running and time.monotonic() < deadline:
             time.sleep(0.2)
         if not result.exists():
-            raise SystemExit(f"no result from user-mode Linux:\n{kernel.said()}")
+            raise SystemExit(f"no result from the virtual machine:\n{kernel.said()}")
         return result.read_text()
     finally:
         kernel.stop()
@@ -197,10 +197,10 @@ def main() -> None:
     parser.add_argument("--backends", type=int, default=10)
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--native", choices=_BALANCERS, default="nftables", help="which one to measure here")
-    parser.add_argument("--inside", action="store_true", help="measure ipvs in user-mode Linux as well")
+    parser.add_argument("--inside", action="store_true", help="measure ipvs under QEMU as well")
     options = parser.parse_args()
     result = os.environ.get(_RESULT)
-    where = "this kernel" if result is None else "user-mode Linux"
+    where = "this kernel" if result is None else "QEMU"
 
     def show() -> None:
         balancer = _BALANCERS[options.native]()

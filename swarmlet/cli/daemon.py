@@ -85,6 +85,13 @@ def _import_structlog() -> None:
     metavar="string",
     help='How to run tasks ("auto", "docker", "process") (default "auto")',
 )
+@click.option(
+    "--balancer",
+    type=click.Choice(["auto", "ipvs", "nftables"]),
+    default="auto",
+    metavar="string",
+    help='Load balancer ("auto", "ipvs", "nftables") (default "auto": IPVS if the kernel has it)',
+)
 @click.option("--docker-host", default="", envvar="DOCKER_HOST", metavar="url", help="Docker Engine to use")
 # Docker allows no less than 1h0m0s either: managers would do little but sign. The flag is for tests of
 # renewals, like the project's own, which cannot wait for half an hour.

@@ -3,7 +3,9 @@
     client -> host: published port -> link -> the node's ingress namespace:
     published port -> a task and its target port -> the ingress network -> the task
 
-One of two back ends, nftables and IPVS, makes the rules (`kernel.portbackend`).
+One of two back ends, IPVS and nftables, makes the rules (`kernel.portbackend`). Where a predecessor used the
+other one, its rules are removed only when ours stand, so that no new connection is lost. Open ones survive a
+change to IPVS, because conntrack has them; a change to nftables resets them.
 
 Called with everything that is published, at every change and every few seconds; compares it with what the
 kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
@@ -29,6 +31,7 @@ from swarmlet.api.publishing import routed_ports, with_targets
 from swarmlet.api.words import word_of
 from swarmlet.network.balancer import flows
 from swarmlet.network.balancer.base import BalancerFailed
+from swarmlet.network.balancer.choice import AUTO
 from swarmlet.network.kernel.ingressplace import INNER_END, HostSide, Inside, Names
 from swarmlet.network.kernel.ipvsports import IPVS
 from swarmlet.network.kernel.namespaces import Namespace, scratch
@@ -85,17 +88,17 @@ def ingress_ports(services: Iterable[pb.ServiceEndpoints], network_id: str) -> F
     return found
 
 
-BACKENDS: Sequence[PortBackend] = (NFTABLES, IPVS)
-"""In the order in which they are tried: nftables handles all ports in one way, and writes atomically."""
+BACKENDS: Sequence[PortBackend] = (IPVS, NFTABLES)
+"""In the order in which they are tried."""
 
 
-async def choose_backend() -> tuple[PortBackend | None, str]:
+async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
     """The first back end whose rules the kernel accepts, and why those before it do not work.
 
-    Each is tried in a temporary namespace.
+    Each is tried in a temporary namespace; if one is `wanted` by its name, only that one.
     """
     reasons = []
-    for backend in BACKENDS:
+    for backend in (each for each in BACKENDS if wanted in (AUTO, each.name)):
         try:
             await asyncio.to_thread(scratch, backend.try_out)
         except (FailedPrecondition, OSError) as error:
@@ -133,6 +136,8 @@ class Ingress:
         self._inner_rules: InnerRules | None = None
         self._ports: Forwards = {}
         self._network: IngressNetwork | None = None
+        self._is_alone = False
+        """Whether the rules of other back ends are known to be gone."""
         self._traffic = TrafficCount()
 
     async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool = False) -> int:
@@ -157,6 +162,10 @@ class Ingress:
             repaired += await self._plug(network, was_there=network == self._network)
         repaired += await self._namespace().run(partial(self._write_inner, network, wanted, verify=verify))
         repaired += await self._host.run(partial(self._write_host, wanted, verify=verify))
+        if not self._is_alone:
+            await self._namespace().run(partial(self._leave_others, inside=True))
+            await self._host.run(partial(self._leave_others, inside=False))
+            self._is_alone = True
         changed = [(known.get(key), wanted.get(key)) for key in known.keys() | wanted.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
         await self._forget_flows(changed)
@@ -200,15 +209,12 @@ class Ingress:
             self._inside = await asyncio.to_thread(Namespace, self._path)
         missing += await self._host.run(self._outside.settle)
         missing += await self._namespace().run(self._within.settle)
-        if first:
-            await self._namespace().run(partial(self._leave_others, inside=True))
-            await self._host.run(partial(self._leave_others, inside=False))
         if missing and not first:
             log.warning("repaired the rules for published ports", link=self._link, places=missing)
         return 0 if first else missing
 
     def _leave_others(self, *, inside: bool) -> None:
-        """Removes the rules of other back ends. A predecessor may have used one, with other software here."""
+        """Removes the rules of other back ends. A predecessor may have used one."""
         for other in BACKENDS:
             if other is not self._backend:
                 other.leave(self._link, inside=inside)

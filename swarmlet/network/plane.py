@@ -24,6 +24,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import ENGINE_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.base import Balancer
+from swarmlet.network.balancer.choice import AUTO
 from swarmlet.network.dockerplugin import DIRECTORY, DockerPlugin
 from swarmlet.network.driver import OverlayDriver
 from swarmlet.network.examination import Faults, Vantage, examine
@@ -99,17 +100,17 @@ class KernelPlane:
         self.sync_seconds = self._reconciler.sync_seconds
         """How long it took to write, or to check, everything that the kernel has of these networks."""
 
-    async def start(self, remembered: EndpointTable | None = None) -> None:
+    async def start(self, remembered: EndpointTable | None = None, *, balancer: str = AUTO) -> None:
         """Takes over what a predecessor left. Raises FailedPrecondition when the engine cannot be served.
 
         `remembered`: the predecessor's last table. Names are answered from it until `apply`; the kernel stays
-        as it is.
+        as it is. `balancer`: the back end for published ports.
         """
         await asyncio.to_thread(self._attachments.load)
         if remembered is not None:
             await self._reconciler.remember(remembered)
         await self._sandboxes.read_nameservers()
-        await self._ports.start()
+        await self._ports.start(balancer)
         try:
             await self._plugin.start()
         except BaseException:

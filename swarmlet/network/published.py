@@ -15,6 +15,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.publishing import routed_ports
 from swarmlet.network.backends import ANYWHERE, PublishedPort
+from swarmlet.network.balancer.choice import AUTO
 from swarmlet.network.ingress import Attach, Ingress, IngressNetwork, choose_backend, ingress_ports
 from swarmlet.network.kernel.portbackend import Forwards
 from swarmlet.network.portprobes import (
@@ -55,9 +56,9 @@ class PublishedPorts:
         """Whether the kernel publishes ports; otherwise this process publishes all of them."""
         return self._ingress is not None
 
-    async def start(self) -> None:
-        """Finds out what the kernel can do. Raises PermissionError without root."""
-        backend, reason = await choose_backend()
+    async def start(self, balancer: str = AUTO) -> None:
+        """Finds out what the kernel can do, as `choose_backend`. Raises PermissionError without root."""
+        backend, reason = await choose_backend(balancer)
         if backend is None:
             log.warning("the kernel cannot publish ports; the daemon does", reason=reason)
             return

@@ -33,6 +33,8 @@ class DaemonConfig:
     advertise_addr: str = ""
     """How other nodes reach this one: IP, IP:PORT or an interface name; empty: chosen at init or join."""
     runtime: str = "auto"
+    balancer: str = "auto"
+    """For service addresses and published ports: "ipvs", "nftables", or "auto" for the first that works."""
     docker_host: str = ""
     hostname: str = ""
     log_level: str = "info"

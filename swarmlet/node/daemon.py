@@ -44,7 +44,7 @@ from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.manager import Manager
 from swarmlet.node.metrics.server import serving_metrics
-from swarmlet.node.networks import network_of
+from swarmlet.node.networks import network_of, require_balancer
 from swarmlet.node.pages import make_dashboard
 from swarmlet.node.repair import check_has_log
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
@@ -134,6 +134,7 @@ class Daemon:
         A manager whose keys are locked waits for `unlock`; its tasks keep running. Raises SwarmletError
         or OSError; the node then stays in its swarm, and the next start tries again.
         """
+        await require_balancer(self._config)
         self._state.note_version()
         membership = self._state.membership()
         if membership is not None:

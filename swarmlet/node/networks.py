@@ -23,7 +23,7 @@ from swarmlet.agent.journal import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.background import Background, cancel
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.histogram import Histogram
 from swarmlet.network.dns.counts import Counts
 from swarmlet.network.proxy import PortProxy
@@ -52,6 +52,31 @@ _ENDPOINTS = "endpoints"
 log = structlog.get_logger(__name__)
 
 
+async def require_balancer(config: DaemonConfig) -> None:
+    """Raises FailedPrecondition if the daemon was told to use a balancer that cannot work on this host."""
+    if config.balancer != "auto" and (reason := await _why_no_balancer(config)):
+        raise FailedPrecondition(
+            f"cannot use --balancer {config.balancer}: {reason}; "
+            "without this flag the daemon uses what the host supports"
+        )
+
+
+async def _why_no_balancer(config: DaemonConfig) -> str:
+    if config.runtime == "process":
+        return "with --runtime process the kernel balances nothing"
+    if os.geteuid() != 0:
+        return "the daemon does not run as root"
+    from swarmlet.network.balancer.choice import choose_balancer
+    from swarmlet.network.ingress import choose_backend
+
+    try:
+        await asyncio.to_thread(choose_balancer, config.balancer)
+    except (FailedPrecondition, OSError) as error:
+        return str(error)
+    _, reason = await choose_backend(config.balancer)
+    return reason
+
+
 def network_of(
     membership: Membership,
     config: DaemonConfig,
@@ -71,6 +96,7 @@ def network_of(
         remembered=remembered_tables(state).load,
         deputy=Deputy(attachments, state.worker / _ENDPOINTS),
         guests_changed=guests_changed,
+        wanted_balancer=config.balancer,
     )
 
 
@@ -96,6 +122,7 @@ class NodeNetwork:
     deputy: Deputy
     guests_changed: Callable[[], None]
     """Called, once started, when `guests` or the engine's own description may have changed."""
+    wanted_balancer: str = "auto"
     without_overlays: str = field(init=False, default="")
     """Why tasks cannot be on overlay networks here; empty when they can."""
     without_encryption: str = field(init=False, default="")
@@ -239,7 +266,9 @@ class NodeNetwork:
         self.without_encryption = await kernel.can_encrypt()
         try:
             choice = await asyncio.to_thread(importlib.import_module, "swarmlet.network.balancer.choice")
-            name, make_balancer, balances_ipv6 = await asyncio.to_thread(choice.choose_balancer)
+            name, make_balancer, balances_ipv6 = await asyncio.to_thread(
+                choice.choose_balancer, self.wanted_balancer
+            )
             plane: KernelPlane = kernel.KernelPlane(
                 node_id=self.node_id,
                 address=address,
@@ -252,7 +281,7 @@ class NodeNetwork:
                 balances_ipv6=balances_ipv6,
             )
             remembered = await asyncio.to_thread(self.remembered)
-            await plane.start(remembered)
+            await plane.start(remembered, balancer=self.wanted_balancer)
         except (SwarmletError, OSError) as error:
             return str(error)
         self._chosen = self._plane = plane

@@ -1,7 +1,8 @@
 """Runs the tests of this directory in a kernel that has IPVS, and reports each as if it ran here.
 
-Where this kernel has IPVS they just run. Elsewhere one user-mode Linux kernel is booted
-for all that were chosen; it writes what became of each, and that is what is reported.
+Where this kernel has IPVS they just run. Elsewhere Debian's stock kernel is booted under QEMU, once
+for all that were chosen; it writes what became of each, and that is what is reported. That is slow, so only
+the story runs by default, and the rest with `-m ipvs`.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from tests.ipvs.uml import Kernel, why_not
+from tests.ipvs.qemu import OUT, Kernel, why_not
 
 RESULTS = "SWARMLET_TEST_RESULTS"
-SILENCE_SECONDS_MAX = 90.0
-RUN_SECONDS_MAX = 600
-TEST_SECONDS_MAX = 60
+STORY = "test_story.py"
+SILENCE_SECONDS_MAX = 1800.0
+TEST_SECONDS_MAX = 600
 _POLL_SECONDS = 0.2
 
 _kernel = pytest.StashKey["Inside"]()
@@ -35,12 +36,12 @@ class Inside:
         self._results.touch()
         self._silent = False
         command = [
-            "timeout", "--kill-after=5", str(RUN_SECONDS_MAX), sys.executable, "-m", "pytest",
+            sys.executable, "-m", "pytest", "-m", "ipvs or not ipvs",
             "-p", "no:cacheprovider", "-p", "pytest_asyncio.plugin", "-p", "pytest_timeout",
             f"--timeout={TEST_SECONDS_MAX}", "--tb=short", *items,
         ]  # fmt: skip
         # To import the others takes seconds there.
-        environment = {RESULTS: str(self._results), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        environment = {RESULTS: str(OUT / self._results.name), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         self._kernel.start(command, directory=root, **environment)
 
     def outcome(self, item: str) -> tuple[str, str]:
@@ -58,7 +59,7 @@ class Inside:
             if not running or self._silent or time.monotonic() > deadline:
                 self._silent = running
                 why = "it is silent" if running else "it ended"
-                return "failed", f"no result from user-mode Linux, {why}:\n{self._kernel.said()}"
+                return "failed", f"no result from the virtual machine, {why}:\n{self._kernel.said()}"
             time.sleep(_POLL_SECONDS)
 
     def stop(self) -> None:
@@ -87,7 +88,11 @@ class TestInside(pytest.Item):
             pytest.skip(f"this kernel has no IPVS, and {reason}")
         stash = self.config.stash
         if _kernel not in stash:
-            chosen = [item.inside for item in self.session.items if isinstance(item, TestInside)]
+            chosen = [
+                item.inside
+                for item in self.session.items
+                if isinstance(item, TestInside) and not item.get_closest_marker("skip")
+            ]
             stash[_kernel] = Inside(chosen, self.config.rootpath)
             self.config.add_cleanup(stash[_kernel].stop)
         outcome, text = stash[_kernel].outcome(self.inside)
@@ -96,10 +101,19 @@ class TestInside(pytest.Item):
         if outcome == "failed":
             raise FailedInside(text)
 
+    def reportinfo(self) -> tuple[Path, int, str]:
+        return self.path, 0, self.name
+
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: object = None) -> str:
         return str(excinfo.value) if excinfo.errisinstance(FailedInside) else str(excinfo.getrepr())
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.path.name != STORY:
+        item.add_marker("ipvs")
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if RESULTS in os.environ or (os.geteuid() == 0 and Path("/proc/net/ip_vs").exists()):
         return
@@ -107,6 +121,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for number, item in enumerate(items):
         if item.path.parent == here and item.parent is not None:
             items[number] = TestInside.from_parent(item.parent, name=item.name, inside=item.nodeid)
+            # The kernel has its own timeouts.
+            items[number].add_marker(pytest.mark.timeout(0))
+            if item.get_closest_marker("ipvs"):
+                items[number].add_marker("ipvs")
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -1,44 +1,32 @@
-#!/bin/bash
-# The first process of a user-mode Linux kernel that runs one command and powers off.
+#!/bin/busybox sh
+# The first process of the virtual machine of qemu.py: runs /out/command and powers off.
 #
-# Its root is the machine's own, read-only, under a tmpfs: whatever is written there is
-# gone afterwards, except in $SWARMLET_OUT, which is the machine's directory of that name.
-# From the kernel's command line: SWARMLET_OUT, SWARMLET_MODULES (where those of this
-# kernel are), SWARMLET_LOAD (which to load, with commas). Runs $SWARMLET_OUT/command.
-export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
-release=$(uname -r)
-
+# The root is the machine's own, read-only, under a tmpfs: whatever is written there is gone afterwards.
+# Only /out is a directory of the machine. From the kernel's command line: SWARMLET_MODULES.
+/bin/busybox --install -s /bin
 mount -t proc proc /proc
-mount -t tmpfs -o size=256m scratch /mnt
-mkdir /mnt/upper /mnt/work /mnt/root /mnt/out
-mount -t hostfs -o "$SWARMLET_OUT" out /mnt/out
-exec >/mnt/out/console.log 2>&1
+for module in /modules/*; do insmod "$module"; done
 
-give_up() { echo "init: $1" >&2; echo o >/proc/sysrq-trigger; sleep 60; }
+mkdir /machine /scratch /new
+mount -t virtiofs -o ro root /machine
+mount -t tmpfs scratch /scratch
+mkdir /scratch/upper /scratch/work
+mount -t overlay -o lowerdir=/machine,upperdir=/scratch/upper,workdir=/scratch/work root /new
+cd /new || exit 1
 
-insmod "$SWARMLET_MODULES/$release/kernel/fs/overlayfs/overlay.ko" || give_up "no overlay file system"
-mount -t overlay -o lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work root /mnt/root || give_up "no root"
-cd /mnt/root || give_up "no root"
-mkdir -p proc sys dev run tmp .old "lib/modules" ".$SWARMLET_OUT"
+mkdir -p out "usr/lib/modules/$(uname -r)"
+mount -t virtiofs out out
+mount --bind "/machine$SWARMLET_MODULES" "usr/lib/modules/$(uname -r)"
 mount -t proc proc proc
 mount -t sysfs sys sys
+mount -t cgroup2 cgroup sys/fs/cgroup
 mount -t devtmpfs dev dev
 mount -t tmpfs run run
-mkdir -p run/lock run/netns dev/shm
+mkdir -p run/lock run/netns dev/shm dev/pts
 mount -t tmpfs shm dev/shm
-ln -sfn /proc/self/fd dev/fd
-ln -sfn "$SWARMLET_MODULES/$release" "lib/modules/$release"
-mount --bind /mnt/out ".$SWARMLET_OUT"
-
-# With chroot instead, whoever enters the mount namespace of another process would stand in
-# the machine's own root.
-pivot_root . .old && cd / && umount -l /.old || give_up "the root cannot be changed"
-
+mount -t devpts devpts dev/pts
+ln -s /proc/self/fd dev/fd
 ip link set lo up
-# At once: to start a program takes long here.
-modprobe -a ${SWARMLET_LOAD//,/ } || echo "init: not all modules are there"
-"$SWARMLET_OUT/command" </dev/null
-echo "init: the command ended with $?"
-sync
-echo o >/proc/sysrq-trigger
-sleep 60
+
+export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
+exec switch_root /new /bin/sh -c '/out/command >/out/console.log 2>&1 </dev/null; echo o >/proc/sysrq-trigger; sleep 60'

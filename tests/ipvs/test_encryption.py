@@ -200,7 +200,7 @@ async def test_without_keys_or_policies_there_is_silence_until_they_are_back(pai
     for name in ("one", "two"):
         assert await pair.sync(name, generation(1)) == Repairs(drift={"xfrm_policy": 2})
 
-    pair.firewall("iptables-legacy", "-F")
+    pair.firewall("iptables", "-F")
     assert await pair.sync("one", generation(1)) == Repairs(drift={"firewall": 1})
     with pair.wire() as wire:
         assert pair.pings()
@@ -234,12 +234,12 @@ async def test_a_firewall_that_the_ansible_role_opened_lets_encrypted_packets_in
     """They pass it twice: as ESP, and as what was inside of it."""
     openings = yaml.safe_load(ROLE.read_text())["swarmlet_ports"]
     rules = [
-        ["iptables-legacy", "-A", "INPUT", "-j", "ACCEPT", "-p", each["protocol"], *to_port(each)]
+        ["iptables", "-A", "INPUT", "-j", "ACCEPT", "-p", each["protocol"], *to_port(each)]
         for each in openings
         # That of networks in clear text, which is the inventory's to choose.
         if "{{" not in each.get("port", "")
     ]
-    pair.firewall("iptables-legacy", "-P", "INPUT", "DROP")
+    pair.firewall("iptables", "-P", "INPUT", "DROP")
     try:
         before = pair.pings()
         for rule in rules:
@@ -247,8 +247,8 @@ async def test_a_firewall_that_the_ansible_role_opened_lets_encrypted_packets_in
 
         assert (before, pair.pings()) == (False, True)
     finally:
-        pair.firewall("iptables-legacy", "-P", "INPUT", "ACCEPT")
-        pair.firewall("iptables-legacy", "-F", "INPUT")
+        pair.firewall("iptables", "-P", "INPUT", "ACCEPT")
+        pair.firewall("iptables", "-F", "INPUT")
 
 
 def to_port(opening):
@@ -282,7 +282,7 @@ async def test_nothing_is_left_with_the_last_encrypted_network(pair: Encrypted) 
     await pair.node("one").overlays.sync(())
 
     assert pair.on("one", "xfrm", "state") == pair.on("one", "xfrm", "policy") == ""
-    assert "SWARMLET" not in pair.firewall("iptables-legacy-save")
+    assert "SWARMLET" not in pair.firewall("iptables-save")
 
 
 def _count_lost(stop: threading.Event, lost: list[int]) -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import subprocess
+import time
 from collections.abc import Callable
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from swarmlet.network.balancer import ipvsnetlink
 from swarmlet.network.balancer.ipvsnetlink import IpvsSocket, PortService, idle_tcp_seconds
-from swarmlet.network.ingress import Ingress, choose_backend
+from swarmlet.network.ingress import Ingress
+from swarmlet.network.kernel import ipvsports
 from swarmlet.network.kernel.ingressplace import INNER_END, Names
 from swarmlet.network.kernel.ipvsports import CHAIN, IPVS
 from swarmlet.network.kernel.namespaces import Namespace
@@ -34,6 +37,7 @@ from tests.network.test_ingress import (
     test_containers_and_the_tasks_themselves_reach_ports,
     test_large_answers_fit_the_smaller_packets_of_the_ingress_network,
     test_one_port_may_preserve_the_source_and_another_not,
+    test_one_port_of_a_client_reaches_the_same_task_through_two_nodes,
     test_sctp_is_published,
     test_the_ingress_namespace_leads_tasks_nowhere,
     test_the_server_sees_the_client_itself_where_the_port_asks_for_it,
@@ -66,6 +70,7 @@ __all__ = [
     "test_containers_and_the_tasks_themselves_reach_ports",
     "test_large_answers_fit_the_smaller_packets_of_the_ingress_network",
     "test_one_port_may_preserve_the_source_and_another_not",
+    "test_one_port_of_a_client_reaches_the_same_task_through_two_nodes",
     "test_sctp_is_published",
     "test_the_ingress_namespace_leads_tasks_nowhere",
     "test_the_same_again_changes_nothing",
@@ -95,11 +100,21 @@ def run(words: str) -> None:
     subprocess.run(words.split(), check=True)
 
 
-async def test_it_is_chosen_where_nftables_cannot() -> None:
-    backend, reason = await choose_backend()
+async def test_connections_outlive_their_port_for_a_while(
+    built: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await built.publish(built.port(PORT + 2, "red"))
+    with built.client.connect(built.address_of("one"), PORT + 2) as held:
+        again(held)
 
-    assert backend is IPVS
-    assert "nftables" in reason
+        await built.publish()
+
+        assert again(held)[0] == "red"
+        later = time.monotonic() + ipvsports.LINGER_SECONDS
+        monkeypatch.setattr(ipvsports, "time", SimpleNamespace(monotonic=lambda: later))
+        await built.publish(verify=True)
+        with pytest.raises(ConnectionResetError):
+            again(held)
 
 
 async def test_idle_connections_to_ports_are_kept_for_an_hour_at_least(built: Mesh) -> None:
@@ -128,9 +143,9 @@ async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
 @pytest.mark.parametrize(
     ("damage", "is_inside"),
     [
-        (lambda: run("iptables-legacy -t nat -F OUTPUT"), False),
+        (lambda: run("iptables -t nat -F OUTPUT"), False),
         (lambda: tell(ipvsnetlink.delete_service(SERVICE)), True),
-        (lambda: run("iptables-legacy -t nat -F POSTROUTING"), True),
+        (lambda: run("iptables -t nat -F POSTROUTING"), True),
         (lambda: run("sysctl -qw net.ipv4.vs.conntrack=0"), True),
     ],
     ids=["jump", "service", "source", "sysctl"],
@@ -166,7 +181,7 @@ async def test_who_has_another_back_end_by_now_takes_out_all_of_this_one(built: 
 
         assert inside.call(ipvsnetlink.services) == {}
         for place in (inside.call, built.nodes["one"].host.run):
-            rules = place(lambda: subprocess.check_output(["iptables-legacy-save"], text=True))
+            rules = place(lambda: subprocess.check_output(["iptables-save"], text=True))
             assert CHAIN not in rules
     built.replace_daemon("one")
     await built.publish(built.port(PORT, "red"))
@@ -183,6 +198,6 @@ async def test_nothing_of_it_is_left_when_it_is_removed() -> None:
             await ingress.remove()
             ingress.close()
 
-        rules = host.run(lambda: subprocess.check_output(["iptables-legacy-save"], text=True))
+        rules = host.run(lambda: subprocess.check_output(["iptables-save"], text=True))
         assert "SWARMLET" not in rules
         assert not Names.of(host.namespace.path.name).namespace.exists()

@@ -11,7 +11,6 @@ import pytest
 
 from swarmlet.network.balancer import ipvsnetlink
 from swarmlet.network.balancer.base import Balancer, BalancerFailed
-from swarmlet.network.balancer.choice import choose_balancer
 from swarmlet.network.balancer.ipset import ADDRESSES, IpSet
 from swarmlet.network.balancer.iptables import Iptables
 from swarmlet.network.balancer.ipvs import CHAIN, IpvsBalancer, present_routes
@@ -23,7 +22,6 @@ from swarmlet.network.balancer.ipvsnetlink import (
     Service,
     idle_tcp_seconds,
 )
-from swarmlet.network.balancer.libnftables import why_no_ipv6
 from tests.network.balancing import OTHER_VIP, VIP, BalancerConformance, Bench
 from tests.network.hosts import ip, segment
 
@@ -39,7 +37,7 @@ def tell(*commands: Command) -> None:
 
 
 def iptables(*words: str) -> None:
-    subprocess.run(["iptables-legacy", *words], check=True, capture_output=True)
+    subprocess.run(["iptables", *words], check=True, capture_output=True)
 
 
 def listed(bench: Bench) -> dict[Service, Listed]:
@@ -49,16 +47,6 @@ def listed(bench: Bench) -> dict[Service, Listed]:
 def lower_timeout() -> None:
     with IpvsSocket() as ipvs:
         ipvs.set_tcp_timeout(900)
-
-
-def test_without_nftables_for_ipv6_services_are_balanced_by_their_ipv4_addresses_alone() -> None:
-    if not why_no_ipv6():
-        pytest.skip("this kernel has nftables for IPv6")
-
-    chosen = choose_balancer()
-
-    assert (chosen.name, chosen.balances_ipv6) == ("ipvs", False)
-    chosen.make().close()
 
 
 class TestIpvs(BalancerConformance):
@@ -86,7 +74,7 @@ class TestIpvs(BalancerConformance):
         bench.caller.run(bench.balancer.remove)
 
         assert listed(bench) == {}
-        rules = bench.caller.run(lambda: subprocess.check_output(["iptables-legacy-save"], text=True))
+        rules = bench.caller.run(lambda: subprocess.check_output(["iptables-save"], text=True))
         assert CHAIN not in rules
         assert bench.caller.run(IpSet(CHAIN, ADDRESSES).present) is None
 
@@ -100,7 +88,7 @@ class TestIpvs(BalancerConformance):
         bench.sync(bench.service("two"))
 
         assert listed(bench) == {MARK: Listed("rr", {TWO: (MASQUERADE, 1)})}
-        rules = bench.caller.run(lambda: subprocess.check_output(["iptables-legacy-save"], text=True))
+        rules = bench.caller.run(lambda: subprocess.check_output(["iptables-save"], text=True))
         assert rules.count(f"-j {CHAIN}") == 3
         assert bench.caller.run(IpSet(CHAIN, ADDRESSES).present) == {IPv4Address(VIP): MARK}
         assert bench.caller.run(present_routes) == {}

@@ -104,8 +104,9 @@ class Mesh:
         self.nodes[name] = Node(host, self._daemon(host), IPv4Interface(f"10.98.0.{last}/24"))
         self._stack.callback(self._take_down, self.nodes[name])
 
-    def replace_daemon(self, node: str) -> None:
-        """As if it had been killed and started again."""
+    def replace_daemon(self, node: str, backend: PortBackend | None = None) -> None:
+        """As if it had been killed and started again; with a `backend`, all daemons use that from now on."""
+        self._backend = backend or self._backend
         self.nodes[node].ingress.close()
         self.nodes[node].ingress = self._daemon(self.nodes[node].host)
 

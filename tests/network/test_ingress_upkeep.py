@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network import ingress as module
 from swarmlet.network.balancer.base import BalancerFailed
 from swarmlet.network.balancer.libnftables import Nft
 from swarmlet.network.ingress import Ingress, IngressNetwork, choose_backend
@@ -182,12 +181,11 @@ async def test_a_network_that_cannot_be_attached_is_tried_again(built: Mesh) -> 
 
 
 async def test_the_kernel_is_asked_whether_it_can_publish(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await choose_backend() == (NFTABLES, "")
+    assert await choose_backend("nftables") == (NFTABLES, "")
 
     monkeypatch.setattr(nftports, "PROTOCOLS", "{ tcp, unheard-of }")
-    monkeypatch.setattr(module, "BACKENDS", (NFTABLES,))
 
-    backend, reason = await choose_backend()
+    backend, reason = await choose_backend("nftables")
     assert backend is None
     assert "nftables refused a change" in reason
 

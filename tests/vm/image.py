@@ -11,7 +11,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.ipvs.uml import MODULES
+from tests.vm.uml import MODULES
 
 _CACHE = Path("/var/cache/swarmlet/vm")
 _SIZE = "6G"

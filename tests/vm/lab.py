@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.deploy import site
 from tests.deploy.site import Site
 from tests.deploy.wheels import pack_requirements
-from tests.ipvs import uml
+from tests.vm import uml
 from tests.vm.machines import VirtualMachines
 
 NODES = ("node1", "node2", "node3")

@@ -12,8 +12,7 @@ from collections.abc import Sequence
 
 from swarmlet.lab import hosts
 from tests.deploy.machines import Machines
-from tests.ipvs import uml
-from tests.vm import image
+from tests.vm import image, uml
 
 _MEMORY_MIB = 1024
 _HALT_SECONDS_MAX = 300.0

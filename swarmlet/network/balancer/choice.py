@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import structlog
@@ -11,10 +14,19 @@ import structlog
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.base import Balancer, DualStack
 from swarmlet.network.balancer.iptables import has_iptables
-from swarmlet.network.balancer.ipvs import IpvsBalancer
+from swarmlet.network.balancer.ipvs import IpvsBalancer, has_ipvs_rules
 from swarmlet.network.balancer.ipvsnetlink import has_settings
 from swarmlet.network.balancer.libnftables import why_no_ipv6
-from swarmlet.network.balancer.nftables import IPV4, IPV6, NftablesBalancer, NftablesOfFamily
+from swarmlet.network.balancer.nftables import (
+    IPV4,
+    IPV6,
+    NftablesBalancer,
+    NftablesOfFamily,
+    has_nftables_rules,
+)
+
+AUTO = "auto"
+_MODPROBE_SECONDS_MAX = 30.0
 
 log = structlog.get_logger(__name__)
 
@@ -23,14 +35,17 @@ class Choice(NamedTuple):
     name: str
     """As in `base.Balancer`, shown to users."""
     make: Callable[[], Balancer]
-    """To be called in the namespace where the balancer is to work."""
+    """To be called in the namespace where the balancer is to work.
+
+    A container that already has the other balancer keeps it, and with it its connections.
+    """
     balances_ipv6: bool
 
 
-def choose_balancer() -> Choice:
-    """IPVS if the kernel and the programs support it, else nftables, which balances IPv6 in both cases.
+def choose_balancer(wanted: str = AUTO) -> Choice:
+    """The `wanted` one; by default IPVS if the kernel and the programs support it, else nftables.
 
-    Blocking. Raises FailedPrecondition when there is neither.
+    nftables balances IPv6 in both cases. Blocking. Raises FailedPrecondition when the host has no such one.
     """
     why_not = why_no_ipv6()
     if why_not:
@@ -41,14 +56,32 @@ def choose_balancer() -> Choice:
     nftables = partial(NftablesOfFamily, IPV4) if why_not else NftablesBalancer
 
     def ipvs() -> Balancer:
-        if not has_settings():
-            return nftables()
         return IpvsBalancer() if why_not else DualStack(IpvsBalancer(), NftablesOfFamily(IPV6))
 
-    try:
-        if not has_iptables():
-            # Hosts whose engine uses nftables itself may lack it.
-            raise FailedPrecondition("the program iptables is missing")
-        return Choice(IpvsBalancer().name, ipvs, not why_not)
-    except (FailedPrecondition, OSError):
-        return Choice(NftablesBalancer().name, nftables, not why_not)
+    def ipvs_first() -> Balancer:
+        return ipvs() if has_settings() and not has_nftables_rules() else nftables()
+
+    def nftables_first() -> Balancer:
+        return ipvs() if has_ipvs_rules() else nftables()
+
+    if wanted != NftablesOfFamily.name:
+        try:
+            return Choice(_try_ipvs().name, ipvs_first, not why_not)
+        except (FailedPrecondition, OSError) as error:
+            if wanted != AUTO:
+                raise
+            log.info("IPVS cannot balance on this node", reason=str(error))
+    return Choice(NftablesBalancer().name, nftables_first, not why_not)
+
+
+def _try_ipvs() -> Balancer:
+    if not has_iptables():
+        # Hosts whose engine uses nftables itself may lack it.
+        raise FailedPrecondition("the program iptables is missing; install the package iptables")
+    if not Path("/proc/net/ip_vs").exists():
+        # Unlike the other modules, the kernel does not load this one by itself. A failure shows below.
+        with suppress(OSError, subprocess.TimeoutExpired):
+            subprocess.run(
+                ["modprobe", "ip_vs"], capture_output=True, check=False, timeout=_MODPROBE_SECONDS_MAX
+            )
+    return IpvsBalancer()

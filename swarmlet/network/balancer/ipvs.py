@@ -27,6 +27,7 @@ from ipaddress import IPv4Address
 import structlog
 from pyroute2 import IPRoute
 
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer import flows, ipvsnetlink
 from swarmlet.network.balancer.base import Address, BalancerFailed, VirtualService
 from swarmlet.network.balancer.ipset import ADDRESSES, IpSet
@@ -171,6 +172,14 @@ class IpvsBalancer:
             named |= {vip for vip in intended.keys() | found.keys() if intended.get(vip) != found.get(vip)}
         expected, listed = _expected(known), ipvsnetlink.services()
         return named | {IPv4Address(mark) for mark in expected if listed.get(mark) != expected[mark]}
+
+
+def has_ipvs_rules() -> bool:
+    """Whether this balancer has worked in the calling thread's namespace."""
+    try:
+        return ipvsnetlink.has_settings() and IpSet(CHAIN, ADDRESSES).present() is not None
+    except FailedPrecondition:
+        return False
 
 
 def _ours(*vips: Collection[Address]) -> Kernel:

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer import flows
 from swarmlet.network.balancer.base import Address, DualStack, VirtualService
 from swarmlet.network.balancer.elements import is_led_to
@@ -128,6 +130,15 @@ class NftablesOfFamily:
         if not {len(service.active) for service in services} <= {0, *self._sizes}:
             sizes = {max(len(service.active) + step, 1) for service in services for step in (-1, 0, 1)}
             self._sizes += sorted(sizes.difference(self._sizes))
+
+
+def has_nftables_rules() -> bool:
+    """Whether this balancer has IPv4 services in the calling thread's namespace."""
+    try:
+        with closing(Nft()) as nft:
+            return nft.listed(f"list table {IPV4.table} {TABLE}", elements=False) is not None
+    except FailedPrecondition:
+        return False
 
 
 def _chain(family: Family, size: int) -> str:

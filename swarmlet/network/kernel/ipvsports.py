@@ -1,4 +1,4 @@
-"""Published ports by IPVS and iptables, for kernels whose nftables lacks something that `nftports` needs.
+"""Published ports by IPVS and iptables.
 
     host, set         published ports, each of all addresses or of one
     host, nat         PREROUTING, OUTPUT   packets for one of them -> the ingress namespace
@@ -14,11 +14,14 @@
 Ports are added and removed by netlink alone; the rules stay. A port without an IPVS service has no listener,
 so the kernel itself refuses it. A service whose tasks all drain refuses new connections by ICMP, which is
 therefore not rate-limited here. UDP has no connections to keep, so a draining task gets no more datagrams.
+
+Deleting a service cuts its connections, so that of a port that is no longer published stays for a while.
 """
 
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -53,6 +56,8 @@ _INNER_TABLES = (
 )
 _ANYWHERE = (IPv4Network("0.0.0.0/1"), IPv4Network("128.0.0.0/1"))
 _PRESERVED = 1
+LINGER_SECONDS = 60.0
+"""How long connections go on after their port was unpublished: the tasks of a removed service finish them."""
 _REFUSALS_HELD_BACK = Path("/proc/sys/net/ipv4/icmp_ratelimit")
 
 Services = Mapping[PortService, Listed]
@@ -104,11 +109,14 @@ class _InnerRules:
     def __init__(self) -> None:
         self._rules = _Rules()
         self._services: Services | None = None
+        self._lingering: dict[PortService, float] = {}
+        """Services of ports that are no longer published, each with the time when it is deleted."""
 
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
         known, wanted = self._services, _services(ports.values())
+        wanted |= self._linger(known or {}, ports)
         self._services = None
         broken = _differing_services(known) if known is not None and verify else 0
         if known is None or broken:
@@ -124,6 +132,21 @@ class _InnerRules:
         broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
         self._services = wanted
         return broken
+
+    def _linger(self, known: Services, ports: Forwards) -> Services:
+        """The services that only keep their open connections."""
+        now = time.monotonic()
+        published = {(_number(each.protocol), each.number) for each in ports.values()}
+        self._lingering = {
+            each: self._lingering.get(each, now + LINGER_SECONDS)
+            for each in known
+            if (each.protocol, each.port) not in published and each.protocol != socket.IPPROTO_UDP
+        }
+        return {
+            each: Listed(SCHEDULER, dict.fromkeys(known[each].backends, (MASQUERADE, 0)))
+            for each, until in self._lingering.items()
+            if now < until
+        }
 
     def traffic(self) -> Mapping[str, Traffic]:
         with IpvsSocket() as ipvs:
@@ -173,7 +196,15 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
                 "! -p icmp -j REJECT --reject-with icmp-port-unreachable",
             ],
         ),
-        "filter FORWARD": Rules("", ["-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", "-j DROP"]),
+        "filter FORWARD": Rules(
+            "",
+            [
+                "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+                # What the rules of `nftports` balance while one back end takes over from the other.
+                f"-i {LINK_INSIDE} -m conntrack --ctstate DNAT -j ACCEPT",
+                "-j DROP",
+            ],
+        ),
         "mangle POSTROUTING": Rules(
             "-p tcp", [f"-p tcp -m tcp --tcp-flags SYN,RST SYN -j TCPMSS --set-mss {segment_bytes_max}"]
         ),

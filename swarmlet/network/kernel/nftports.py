@@ -1,4 +1,4 @@
-"""Published ports by nftables.
+"""Published ports by nftables, for hosts without IPVS.
 
     host table     anywhere, bound   published ports (and addresses) -> the ingress namespace
     ingress table  ports             published port -> the chain for its number of backends

@@ -77,7 +77,7 @@ class FakePorts:
     def __init__(self, node_id: str, attach: object, embedded: PortProxy) -> None:
         self.embedded = embedded
 
-    async def start(self) -> None:
+    async def start(self, balancer: str) -> None:
         return
 
     async def sync(self, table: EndpointTable, *, verify: bool) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer import choice
 
 
@@ -21,12 +22,36 @@ def kernel_with_both(monkeypatch):
     monkeypatch.setattr(choice, "NftablesOfFamily", lambda _family: Found("nftables"))
     monkeypatch.setattr(choice, "has_settings", lambda: True)
     monkeypatch.setattr(choice, "has_iptables", lambda: True)
+    monkeypatch.setattr(choice, "has_ipvs_rules", lambda: False)
+    monkeypatch.setattr(choice, "has_nftables_rules", lambda: False)
+    monkeypatch.setattr(choice.subprocess, "run", lambda *_, **__: None)
 
 
 def test_ipvs_balances_where_all_is_there_for_it():
     chosen = choice.choose_balancer()
 
     assert (chosen.name, chosen.make().name) == ("ipvs", "ipvs")
+
+
+def test_without_nftables_for_ipv6_services_are_balanced_by_their_ipv4_addresses_alone(monkeypatch):
+    monkeypatch.setattr(choice, "why_no_ipv6", lambda: "the kernel has none")
+
+    chosen = choice.choose_balancer()
+
+    assert (chosen.make().name, chosen.balances_ipv6) == ("ipvs", False)
+
+
+def test_nftables_do_where_they_are_asked_for():
+    chosen = choice.choose_balancer("nftables")
+
+    assert (chosen.name, chosen.make().name) == ("nftables", "nftables")
+
+
+def test_ipvs_that_is_asked_for_has_no_fallback(monkeypatch):
+    monkeypatch.setattr(choice, "has_iptables", lambda: False)
+
+    with pytest.raises(FailedPrecondition, match="install the package iptables"):
+        choice.choose_balancer("ipvs")
 
 
 def test_nftables_do_where_the_program_iptables_is_missing(monkeypatch):
