@@ -33,6 +33,7 @@ FLAGS = {
     "--listen-addr": "{node.cluster_address}",
     "--advertise-addr": "{node.cluster_address}",
     "--runtime": "docker",
+    "--balancer": "nftables" if os.geteuid() == 0 else "auto",
     "--docker-host": "{engine_url}",
     "--cert-expiry-min": "10m",
     "--hostname": "renamed",

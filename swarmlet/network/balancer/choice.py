@@ -64,7 +64,7 @@ def choose_balancer(wanted: str = AUTO) -> Choice:
     def nftables_first() -> Balancer:
         return ipvs() if has_ipvs_rules() else nftables()
 
-    if wanted != NftablesOfFamily.name:
+    if wanted != "nftables":
         try:
             return Choice(_try_ipvs().name, ipvs_first, not why_not)
         except (FailedPrecondition, OSError) as error:

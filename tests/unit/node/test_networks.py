@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import resource
 import socket
 from pathlib import Path
 
 import pytest
 
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.node.config import DaemonConfig
 from swarmlet.node.deputy import Deputy
-from swarmlet.node.networks import NodeNetwork
+from swarmlet.node.networks import NodeNetwork, require_balancer
 from swarmlet.node.openfiles import OPEN_FILES
 from tests.freeport import free_port
 from tests.simulated import SimulatedRuntime
@@ -20,6 +23,17 @@ from tests.unit.network.servers import HOST, Server, a_table, eventually, get
 def is_open(port: int) -> bool:
     with socket.socket() as client:
         return client.connect_ex((HOST, port)) == 0
+
+
+@pytest.mark.parametrize(
+    ("runtime", "user", "reason"),
+    [("process", 0, "with --runtime process"), ("auto", 1000, "the daemon does not run as root")],
+)
+async def test_a_balancer_that_cannot_work_is_refused(runtime, user, reason, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+
+    with pytest.raises(FailedPrecondition, match=f"cannot use --balancer ipvs: {reason}"):
+        await require_balancer(DaemonConfig(tmp_path, tmp_path / "socket", runtime=runtime, balancer="ipvs"))
 
 
 def a_network(directory: Path) -> NodeNetwork:
