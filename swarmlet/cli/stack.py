@@ -78,6 +78,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.stack_deploy import RESOLUTIONS, deploy_stack
     from swarmlet.compose.convert import convert
+    from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
     from swarmlet.compose.validation import validate
     from swarmlet.control.service_spec import validate_name
@@ -92,7 +93,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         is_file = name.endswith((".yml", ".yaml"))
         hint = f'. Did you mean "swarmlet stack deploy -c {name} STACK"?' if is_file else ""
         raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
-    project = read(*_sources(files), Path.read_bytes)
+    project = read(*_sources(files), read_file)
     try:
         wanted = convert(project, name)
         validate(project, wanted)
@@ -106,11 +107,12 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
 @BoolFlag.option("--skip-interpolation", help="Skip interpolation and output only merged config")
 def config(files: tuple[str, ...], skip_interpolation: bool) -> None:
     """Outputs the final config file, after doing merges and interpolations"""
+    from swarmlet.compose.limits import read_file
     from swarmlet.compose.output import write
     from swarmlet.compose.project import read
 
     interpolated = not skip_interpolation
-    project = read(*_sources(files), Path.read_bytes, interpolated=interpolated)
+    project = read(*_sources(files), read_file, interpolated=interpolated)
     project.findings.check()
     warn(project.warnings)
     click.echo(write(project, interpolated=interpolated), nl=False)
@@ -185,15 +187,16 @@ def _stack_name(text: str) -> str:
 
 def _sources(files: Iterable[str]) -> tuple[list[Source], Mapping[str, str], Path]:
     """The texts, the environment, and the directory for relative paths."""
+    from swarmlet.compose.limits import read_file, read_stream
     from swarmlet.compose.project import Source, read_text
 
     names = [name for text in files for name in text.split(",")]
     if not names:
         raise CliError("Specify a Compose file (with --compose-file)")
     sources = [
-        Source("stdin", read_text(Path("stdin"), lambda _: sys.stdin.buffer.read()))
+        Source("stdin", read_text(Path("stdin"), lambda _: read_stream(sys.stdin.buffer)))
         if name == _STANDARD_INPUT
-        else Source(name, read_text(Path(name), Path.read_bytes))
+        else Source(name, read_text(Path(name), read_file))
         for name in names
     ]
     directory = Path.cwd() if names[0] == _STANDARD_INPUT else Path(names[0]).absolute().parent

@@ -178,6 +178,7 @@ def _file_objects(project: Project, noun: str, kind: type[F]) -> list[F]:
         spec = _read(project, (noun, name), kind, described)
         if not driver:
             spec.data = _data(project, noun, name)
+            project.variables.budget.data_bytes.use(len(spec.data))
         found.append(spec)
     return found
 

@@ -15,12 +15,13 @@ from typing import Any, Final
 import yaml
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.compose.limits import DEPTH_MAX, Budget, TooLarge, located
 
 KeyPath = tuple[str | int, ...]
 """The keys and indices that lead to a value."""
 
-VALUES_MAX = 100_000
-"""Limits small files that nested aliases expand without end."""
+_SMALL_LENGTH_MAX = 100_000
+"""Up to this length, the parser in Python reads a file again for its better error messages."""
 
 _RESET, _OVERRIDE = "!reset", "!override"
 _PLAIN = "!plain"
@@ -58,11 +59,15 @@ BROKEN: Final = object()
 """Replaces a value whose error has been reported."""
 
 
-class _Loader(yaml.SafeLoader):
-    """Leaves the meaning of plain scalars to `_scalar`, and accepts tabs between tokens.
+class _Resolver(yaml.resolver.BaseResolver):
+    """Leaves the meaning of plain scalars to `_scalar`."""
 
-    PyYAML refuses all tabs, but YAML forbids them only in indentation.
-    """
+    def resolve(self, kind: type[yaml.Node], value: str | None, implicit: Any) -> str:
+        return _PLAIN if kind is yaml.ScalarNode and implicit[0] else "tag:yaml.org,2002:str"
+
+
+class _Loader(_Resolver, yaml.SafeLoader):
+    """The parser in Python, made to accept tabs between tokens: YAML forbids them only in indentation."""
 
     def scan_to_next_token(self) -> None:
         super().scan_to_next_token()
@@ -90,8 +95,8 @@ class _Loader(yaml.SafeLoader):
         return self.peek(self._blanks()) in (*_LINE_ENDS, "#")
 
 
-_Loader.yaml_implicit_resolvers = {}
-_Loader.add_implicit_resolver(_PLAIN, re.compile(r"(?s).*"), None)
+_FastLoader: Any = type("_FastLoader", (_Resolver, getattr(yaml, "CSafeLoader", yaml.SafeLoader)), {})
+"""libyaml, of which Docker's parser is a translation; PyYAML may have been built without it."""
 
 
 @dataclass(frozen=True)
@@ -129,17 +134,23 @@ def dotted(path: KeyPath) -> str:
     return ".".join(str(part) for part in path)
 
 
-def parse(text: str, name: str) -> Document:
-    """The first document of a file. Raises ComposeError for invalid YAML, or anything but a mapping."""
-    builder = _Builder(name)
+def parse(text: str, name: str, budget: Budget | None = None) -> Document:
+    """The first document of a file.
+
+    Raises ComposeError for invalid YAML, or anything but a mapping; and TooLarge.
+    """
+    budget = budget or Budget()
     try:
-        loader = _Loader(text)
-        root = loader.get_node() if loader.check_node() else None
+        with located(name):
+            budget.characters.use(len(text))
+            root, next_line, has_aliases = _compose(text, budget)
         if root is None:
             raise ComposeError(f"{name}: the file is empty")
         if not isinstance(root, yaml.MappingNode):
             raise ComposeError(f"{name}:1: top-level object must be a mapping")
-        content = builder.build(root, ())
+        builder = _Builder(name, budget, "excessive aliasing" if has_aliases else "")
+        with located(name):
+            content = builder.build(root, ())
         return Document(
             name,
             content,
@@ -147,23 +158,60 @@ def parse(text: str, name: str) -> Document:
             replaced=builder.replaced,
             written=builder.written,
             problems=builder.problems,
-            next_line=_next_line(loader),
+            next_line=next_line,
         )
     except yaml.MarkedYAMLError as error:
         raise ComposeError(f"{name}:{_told(error, text)}") from None
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, UnicodeError) as error:
         raise ComposeError(f"{name}: {str(error).partition(chr(10))[0]}") from None
     except RecursionError:
         raise ComposeError(f"{name}: nested too deeply") from None
 
 
-def _next_line(loader: _Loader) -> int:
-    """The line of the next document; 0 if there is none."""
+def _compose(text: str, budget: Budget) -> tuple[yaml.Node | None, int, bool]:
+    """The first document's root, the line of the next document, and whether the first has aliases."""
+    has_aliases, may_be_slow = True, len(text) <= _SMALL_LENGTH_MAX
     try:
-        following = loader.get_node() if loader.check_node() else None
+        # Before anything is built: libyaml recurses without a limit. It refuses some tabs that YAML allows.
+        has_aliases = _measure(text.replace("\t", " "), budget)
+        may_be_slow |= "\t" in text
+        return *_first_document(_FastLoader(text)), has_aliases
+    except (yaml.YAMLError, UnicodeError):
+        if not may_be_slow:
+            raise
+    return *_first_document(_Loader(text)), has_aliases
+
+
+def _measure(text: str, budget: Budget) -> bool:
+    """Whether the first document has aliases. Raises TooLarge if it is too large even without them."""
+    loader, depth, has_aliases = _FastLoader(text), 0, False
+    # A value has one key at most.
+    nodes_left = 2 * budget.values.left
+    while (kind := type(loader.get_event())) not in (yaml.DocumentEndEvent, yaml.StreamEndEvent):
+        if kind is yaml.ScalarEvent:
+            nodes_left -= 1
+        elif kind is yaml.AliasEvent:
+            nodes_left, has_aliases = nodes_left - 1, True
+        elif kind in (yaml.MappingStartEvent, yaml.SequenceStartEvent):
+            nodes_left, depth = nodes_left - 1, depth + 1
+            if depth > DEPTH_MAX:
+                raise TooLarge(f"nested too deeply: more than {DEPTH_MAX} levels")
+        elif kind in (yaml.MappingEndEvent, yaml.SequenceEndEvent):
+            depth -= 1
+        if nodes_left < 0:
+            budget.values.use(budget.values.left + 1)
+    return has_aliases
+
+
+def _first_document(loader: Any) -> tuple[yaml.Node | None, int]:
+    """Its root, and the line of the next document: 0 if there is none, or an empty one."""
+    root = loader.get_node() if loader.check_node() else None
+    try:
+        has_next = root is not None and isinstance(loader.get_event(), yaml.DocumentStartEvent)
+        first = loader.get_event() if has_next else None
     except yaml.YAMLError:
-        return 0
-    return following.start_mark.line + 1 if following is not None and following.value else 0
+        return root, 0
+    return root, first.start_mark.line + 1 if first is not None and getattr(first, "value", True) else 0
 
 
 def _told(error: yaml.MarkedYAMLError, text: str) -> str:
@@ -199,10 +247,11 @@ def _cause(line: str) -> str:
 
 
 class _Builder:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, budget: Budget, cause: str) -> None:
         self._name = name
+        self._budget = budget
+        self._cause = cause
         self._open: set[int] = set()
-        self._values = 0
         self._scalars: set[KeyPath] = set()
         self.lines: dict[KeyPath, int] = {}
         self.replaced: set[KeyPath] = set()
@@ -211,13 +260,11 @@ class _Builder:
 
     def build(self, node: yaml.Node, path: KeyPath) -> Any:
         self.lines.setdefault(path, node.start_mark.line + 1)
-        self._values += 1
-        if self._values > VALUES_MAX:
-            raise self._error(node, "document contains excessive aliasing")
+        self._budget.values.use(1, self._cause)
         if isinstance(node, yaml.ScalarNode):
             value = self._scalar(node)
             text = str(node.value)
-            is_odd = node.style is None and (not isinstance(value, str) or _NO_TEXT_ELSEWHERE.fullmatch(text))
+            is_odd = not node.style and (not isinstance(value, str) or _NO_TEXT_ELSEWHERE.fullmatch(text))
             # Merged values come last, and replace none.
             if is_odd and path not in self._scalars:
                 self.written[path] = text
@@ -230,6 +277,7 @@ class _Builder:
             if isinstance(node, yaml.MappingNode):
                 return self._mapping(node, path)
             items = [item for item in node.value if item.tag != _RESET]
+            self._budget.values.use(len(node.value) - len(items), self._cause)
             return [self.build(item, (*path, number)) for number, item in enumerate(items)]
         finally:
             self._open.discard(id(node))
@@ -247,12 +295,15 @@ class _Builder:
             if key in defined:
                 text = f'mapping key "{key}" already defined at line {defined[key]}'
                 self.problems.append(self._error(key_node, text))
+                self._budget.values.use(1, self._cause)
                 continue
             defined[key] = line
             self.lines.setdefault((*path, key), line)
             if value_node.tag in (_RESET, _OVERRIDE):
                 self.replaced.add((*path, key))
-            if value_node.tag != _RESET:
+            if value_node.tag == _RESET:
+                self._budget.values.use(1, self._cause)
+            else:
                 found[key] = self.build(value_node, (*path, key))
         for value_node in merged:
             for source in self._merge_sources(value_node):
@@ -264,6 +315,7 @@ class _Builder:
     def _key(self, node: yaml.Node) -> str:
         if not isinstance(node, yaml.ScalarNode):
             raise self._error(node, "a key must be text")
+        self._budget.characters.use(len(node.value), self._cause)
         return str(node.value)
 
     def _merge_sources(self, node: yaml.Node) -> Sequence[yaml.Node]:
@@ -274,9 +326,10 @@ class _Builder:
 
     def _scalar(self, node: yaml.ScalarNode) -> Any:
         text = str(node.value)
+        self._budget.characters.use(len(text), self._cause)
         if _HALF_CHARACTER.search(text):
             raise self._error(node, "invalid Unicode character")
-        is_plain = node.tag in _PLAIN_TAGS or (node.tag == _OVERRIDE and node.style is None)
+        is_plain = node.tag in _PLAIN_TAGS or (node.tag == _OVERRIDE and not node.style)
         return plain_value(text) if is_plain else text
 
     def _error(self, node: yaml.Node, text: str) -> ComposeError:

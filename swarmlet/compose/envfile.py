@@ -7,28 +7,35 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.compose.document import ComposeError
 from swarmlet.compose.findings import Findings
+from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
+from swarmlet.compose.limits import located
 
 _DOTENV_ENTRY = re.compile(
-    r"""[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z_][\w.-]*)[ \t]*(?:(?P<equals>[=:])[ \t]*
-        (?:'(?P<single>[^']*)'|"(?P<double>(?:[^"\\]|\\.)*)"|(?P<plain>[^'"\n][^\n]*)?))?
-        [ \t]*(?:\#[^\n]*)?(?:\n|\Z)""",
-    re.VERBOSE | re.DOTALL | re.ASCII,
+    r"""(?:export[ \t]++(?=\w))?(?P<name>[\w.\[\]-]++)[^\S\n]*+(?:(?P<equals>[=:])(?P<gap>[^\S\n]*+)
+        (?:'(?P<single>(?:[^'\\]++|\\.)*+|[^'\n]*+)'|"(?P<double>(?:[^"\\]++|\\.)*+)"|(?P<plain>[^'"\n][^\n]*+)?))?
+        [^\S\n]*+(?:\#[^\n]*+)?(?:\n|\Z)""",
+    re.VERBOSE | re.DOTALL,
 )
-_NOTHING = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
+"""Unlike Compose, it keeps a backslash before a single quote if only that quote can end the value."""
+_NOTHING = re.compile(r"(?:\s++|#[^\n]*+)*+")
 SURPRISES = (
     (re.compile(r"^['\"]"), "quotes are part of the value in an env file: leave them out"),
     (re.compile(r"\s#"), "no comment can follow a value in an env file: it is part of the value"),
     (re.compile(r"^\s|\s$"), "blanks around a value are part of it in an env file"),
     (
-        re.compile(r"\$\{[A-Za-z_]\w*(?::?[-+?][^}]*)?\}"),
+        re.compile(r"\$\{[A-Za-z_]\w*(?::?[-+?][^}]{0,256})?\}"),
         "variables are not replaced in an env file: name them below `environment`",
     ),
 )
 """Syntax that Docker takes literally, unlike `docker compose`."""
 _NAME = re.compile(r"(?:export[ \t]+)?[\w.-]+[ \t]*(?=[:=])")
 NO_VALUE = "a variable without a value here or in the environment is left out"
+NO_COMMENT = "a comment needs a value and a space before it: this # is part of the value. Use quotes"
+_ESCAPE = re.compile(r"""\\(0[0-9]{0,3}|[abfnrtv$"\\])""")
+"""Those between double quotes. Any other backslash is kept."""
 # "$$" becomes a dollar when variables are replaced.
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "$": "$$"}
+_ESCAPES = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
+_OCTAL_BYTE = re.compile(r"0[0-3][0-7]{2}")
 
 
 def variables_in(text: str, name: str, environment: Mapping[str, str], findings: Findings) -> Iterator[str]:
@@ -63,30 +70,58 @@ def variables_in(text: str, name: str, environment: Mapping[str, str], findings:
             findings.surprise(name, number, NO_VALUE)
 
 
-def parse_dotenv(text: str, name: str) -> Iterator[tuple[str, str, bool]]:
-    """Key, value, and whether variables in the value are replaced: not between single quotes.
+def add_dotenv(text: str, name: str, variables: Variables, findings: Findings) -> None:
+    """Adds the variables of a `.env` file, read as by Compose. Those that are there already stay.
 
-    Raises ComposeError for an invalid line.
+    Raises ComposeError for an invalid line, and TooLarge.
     """
-    text = text.replace("\r\n", "\n")
-    position = 0
-    while position < len(text):
-        nothing = _NOTHING.match(text, position)
-        if nothing is not None:
-            position = nothing.end()
-            continue
-        entry = _DOTENV_ENTRY.match(text, position)
+    given = set(variables)
+    for line, entry in _dotenv_entries(text, name):
+        if entry["plain"] and ((entry["gap"] and entry["plain"].startswith("#")) or "\t#" in entry["plain"]):
+            findings.surprise(name, line, NO_COMMENT)
+        try:
+            with located(f"{name}:{line}"):
+                value = _dotenv_value(entry, variables)
+        except MissingVariable as error:
+            raise ComposeError(f"{name}:{line}: {error}") from None
+        except RecursionError:
+            raise ComposeError(f"{name}:{line}: variables are nested too deeply") from None
+        except ValueError:
+            # Without the value, which may be a password.
+            advice = "put the value in single quotes, or escape any $ with another $"
+            raise ComposeError(
+                f"{name}:{line}: invalid interpolation format for {entry['name']}: {advice}"
+            ) from None
+        if entry["name"] not in given:
+            variables[entry["name"]] = value
+
+
+def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]:
+    """Those with a value, each with its line."""
+    line, counted, position = 1, 0, 0
+    while (nothing := _NOTHING.match(text, position)) and (start := nothing.end()) < len(text):
+        line, counted = line + text.count("\n", counted, start), start
+        entry = _DOTENV_ENTRY.match(text, start)
         if entry is None:
-            line = text.count("\n", 0, position) + 1
-            raise ComposeError(f"{name}:{line}: not a variable: want KEY=VALUE")
+            raise ComposeError(
+                f"{name}:{line}: not a variable: want KEY=VALUE, with quotes only around all of it"
+            )
         position = entry.end()
-        if entry["single"] is not None:
-            yield entry["name"], entry["single"], False
-        elif entry["double"] is not None:
-            yield entry["name"], re.sub(r"\\(.)", _unescape, entry["double"], flags=re.DOTALL), True
-        elif entry["equals"]:
-            yield entry["name"], re.sub(r"(^|\s)#.*", "", entry["plain"] or "").rstrip(), True
+        if entry["equals"]:
+            yield line, entry
+
+
+def _dotenv_value(entry: re.Match[str], variables: Variables) -> str:
+    if entry["single"] is not None:
+        return entry["single"].replace("\\'", "'")
+    if entry["double"] is not None:
+        return substitute(_ESCAPE.sub(_unescape, entry["double"]), variables)
+    return substitute((entry["plain"] or "").partition(" #")[0].rstrip(), variables)
 
 
 def _unescape(found: re.Match[str]) -> str:
-    return _ESCAPES.get(found[1], found[1])
+    escape = found[1]
+    if _OCTAL_BYTE.fullmatch(escape):
+        return chr(int(escape, 8))
+    # Compose drops the zero of an incomplete octal number.
+    return _ESCAPES.get(escape, f"\\{escape[1:]}")

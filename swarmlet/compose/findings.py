@@ -6,8 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmlet.compose.document import ComposeError
+from swarmlet.compose.limits import TooLarge
 
 PROBLEMS_TOLD_MAX = 50
+PROBLEMS_MAX = 500
+"""Reading ends with this many: each takes a search for what was meant."""
 
 
 @dataclass
@@ -20,8 +23,12 @@ class Findings:
     _surprises: dict[tuple[str, str], set[int]] = field(default_factory=dict)
 
     def add(self, problem: ComposeError) -> None:
-        """Records an error, to be reported with all others."""
+        """Records an error, to be reported with all others. Raises TooLarge if there are too many."""
         self.problems.append(problem)
+        if len(self.problems) >= PROBLEMS_MAX:
+            error = TooLarge(f"{self._text()}\nReading stopped after {PROBLEMS_MAX} errors")
+            error.is_located = True
+            raise error
 
     def surprise(self, file: str, line: int, text: str) -> None:
         """Records a warning about a value that Docker interprets in a way the author hardly meant."""
@@ -29,14 +36,17 @@ class Findings:
 
     def check(self) -> None:
         """Raises ComposeError with all errors, a line each."""
+        if self.problems:
+            raise ComposeError(self._text())
+
+    def _text(self) -> str:
         told: dict[tuple[str, int, str], str] = {}
         for problem in self.problems:
             told.setdefault((problem.file, problem.line, problem.reason), str(problem))
-        if told:
-            lines = [told[place] for place in sorted(told, key=lambda place: place[:2])]
-            if len(lines) > PROBLEMS_TOLD_MAX:
-                lines[PROBLEMS_TOLD_MAX:] = [f"... and {len(lines) - PROBLEMS_TOLD_MAX} more"]
-            raise ComposeError("\n".join(lines))
+        lines = [told[place] for place in sorted(told, key=lambda place: place[:2])]
+        if len(lines) > PROBLEMS_TOLD_MAX:
+            lines[PROBLEMS_TOLD_MAX:] = [f"... and {len(lines) - PROBLEMS_TOLD_MAX} more"]
+        return "\n".join(lines)
 
     def surprises(self) -> Sequence[str]:
         """The warnings, each once with all its lines: `stack.yml:3, 7: ...`."""

@@ -1,8 +1,8 @@
 """Variables in the values of a Compose file: `$NAME`, `${NAME:-default}`, `${NAME:?message}`, `$$`.
 
 Follows the Compose specification: `$TAG-alpine` is the variable TAG followed by text, and a default
-may contain variables. Docker's `stack deploy` drops the text, and ends a default at its first
-brace.
+may contain variables, and a `$` before anything but a name or a brace is kept. Docker's `stack deploy`
+drops the text, ends a default at its first brace, and refuses such a `$`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 
 from swarmlet.compose.document import BROKEN, Document, KeyPath, dotted
 from swarmlet.compose.findings import Findings
+from swarmlet.compose.limits import Budget, located
 
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _OPERATOR = re.compile(r":?[-?+]")
@@ -24,9 +25,18 @@ _ALL_BRACES = re.compile(r"\$\$|\{|\}")
 class Variables(dict[str, str]):
     """The values by name; records the names that were used but not set."""
 
-    def __init__(self, values: Mapping[str, str]) -> None:
+    def __init__(self, values: Mapping[str, str], budget: Budget | None = None) -> None:
         super().__init__(values)
         self.missing: set[str] = set()
+        self.budget = budget or Budget()
+
+    def inserted(self, name: str) -> str:
+        """The value, for a text that names it. Raises TooLarge."""
+        if name not in self:
+            self.missing.add(name)
+        value = self.get(name, "")
+        self.budget.characters.use(len(value), "after variables are replaced")
+        return value
 
 
 class MissingVariable(ValueError):
@@ -44,7 +54,8 @@ def interpolate(document: Document, variables: Variables, findings: Findings) ->
         if not isinstance(value, str) or "$" not in value:
             return value
         try:
-            return substitute(value, variables)
+            with located(f"{document.name}:{document.line_of(path)}"):
+                return substitute(value, variables)
         except (MissingVariable, RecursionError) as error:
             reason = "variables are nested too deeply" if isinstance(error, RecursionError) else str(error)
             findings.add(document.error(path, f"{dotted(path)}: {reason}", reason=reason))
@@ -59,7 +70,10 @@ def interpolate(document: Document, variables: Variables, findings: Findings) ->
 
 
 def substitute(text: str, variables: Variables) -> str:
-    """Raises MissingVariable for `${NAME:?message}`, and ValueError for an invalid `$`."""
+    """Raises MissingVariable for `${NAME:?message}`, ValueError for an invalid `${`, and TooLarge."""
+    if "$" not in text:
+        return text
+    variables.budget.copies.use(text.count("$") + text.count("{") + text.count("}"), "variables and braces")
     # A default may hold variables, templates (`{{.Task.Slot}}`) and JSON, or a brace that is never closed.
     closings = (_closing_braces(text, _ALL_BRACES), _closing_braces(text, _VARIABLE_BRACES))
 
@@ -78,12 +92,11 @@ def substitute(text: str, variables: Variables) -> str:
                     raise ValueError(text)
                 done.append(expression(start, closing))
                 position = closing + 1
-            else:
-                name = _NAME.match(text, position, end)
-                if name is None:
-                    raise ValueError(text)
-                done.append(_value(name[0], variables))
+            elif name := _NAME.match(text, position, end):
+                done.append(variables.inserted(name[0]))
                 position = name.end()
+            else:
+                done.append("$")
         return "".join(done) + text[position:end]
 
     def expression(start: int, end: int) -> str:
@@ -91,7 +104,7 @@ def substitute(text: str, variables: Variables) -> str:
         if name is None:
             raise ValueError(text)
         if name.end() == end:
-            return _value(name[0], variables)
+            return variables.inserted(name[0])
         operator = _OPERATOR.match(text, name.end(), end)
         if operator is None:
             raise ValueError(text)
@@ -101,7 +114,7 @@ def substitute(text: str, variables: Variables) -> str:
         if operator[0].endswith("+"):
             return part(operator.end(), end) if is_there else ""
         if is_there:
-            return value or ""
+            return variables.inserted(name[0])
         if operator[0].endswith("?"):
             reason = f"required variable {name[0]} is missing a value"
             message = part(operator.end(), end)
@@ -121,9 +134,3 @@ def _closing_braces(text: str, opening_or_closing: re.Pattern[str]) -> dict[int,
         elif found[0] == "}" and opened:
             closings[opened.pop()] = found.start()
     return closings
-
-
-def _value(name: str, variables: Variables) -> str:
-    if name not in variables:
-        variables.missing.add(name)
-    return variables.get(name, "")

@@ -2,7 +2,8 @@
 
 Reading gives a value's one long form, which `stack config` prints, and leaves out empty values.
 Merging follows Docker's client: a later file adds to lists and mappings, and its empty, zero or
-false values change nothing.
+false values change nothing. Extending, which Docker's client does not have, follows Compose: the
+extending service's values win even then, and lists get no duplicates.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 from swarmlet.api.quantities import format_duration, parse_bytes, parse_cpus, parse_duration
 from swarmlet.compose.document import BROKEN, GLUED_KEY, ComposeError, Document, KeyPath, dotted
 from swarmlet.compose.findings import Findings
+from swarmlet.compose.limits import Budget
 from swarmlet.compose.spelling import nearest, odd_character
 
 _OBJECT_NAME = re.compile(r"[a-zA-Z0-9._-]+")
@@ -48,6 +50,9 @@ class Place:
 
     document: Document
     findings: Findings
+    budget: Budget
+    emptied: set[KeyPath]
+    """Collects the paths of values that are left out because they are empty, zero or false."""
     path: KeyPath = ()
     records: tuple[tuple[KeyPath, Record], ...] = ()
     """The records around the value, the outermost first, with their paths."""
@@ -98,6 +103,8 @@ class Kind:
 
     needs_value = True
     """Whether reading converts a text, which then must not contain variables any more."""
+    is_collection = False
+    """Whether extending adds to the value, so that an empty one changes nothing."""
 
     def read(self, value: Any, place: Place) -> Any:
         """The value in its long form. Raises ComposeError for an invalid one."""
@@ -106,6 +113,10 @@ class Kind:
     def merge(self, base: Any, later: Any) -> Any:
         """The result of merging a later file's value, `later`."""
         return later or base
+
+    def extend(self, base: Any, own: Any) -> Any:
+        """The value of a service that has `own`, and extends one that has `base`."""
+        return own
 
     def is_absent(self, value: Any) -> bool:
         """Whether a value that was read means the same as a missing one."""
@@ -214,13 +225,14 @@ class FileMode(Count):
     def _compare(self, value: int, place: Place) -> None:
         text = place.written or ""
         is_decimal = _OCTAL.fullmatch(text) and not text.startswith("0")
-        if is_decimal and _is_usual(int(text, 8)) and not _is_usual(value):
+        # 511 is how programs write 0777.
+        if is_decimal and _is_usual(int(text, 8)) and value != 0o777:
             place.surprise(DECIMAL_MODE)
 
 
 def _is_usual(mode: int) -> bool:
     """Whether it lets the group do no more than the owner, and others no more than the group."""
-    owner, group, others = mode >> 6, mode >> 3 & 7, mode & 7
+    owner, group, others = mode >> 6 & 7, mode >> 3 & 7, mode & 7
     return owner in (4, 5, 6, 7) and group | owner == owner and others | group == group
 
 
@@ -309,6 +321,8 @@ class Processors(Scalar):
 class Items(Kind):
     item: Kind
 
+    is_collection = True
+
     def read(self, value: Any, place: Place) -> list[Any]:
         if not isinstance(value, list):
             raise place.misfit("must be a list")
@@ -317,6 +331,9 @@ class Items(Kind):
 
     def merge(self, base: list[Any], later: list[Any]) -> list[Any]:
         return [*base, *later]
+
+    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
+        return [*{repr(item): item for item in (*base, *own)}.values()]
 
     def to_api(self, value: list[Any]) -> list[Any]:
         return [self.item.to_api(item) for item in value]
@@ -350,6 +367,8 @@ class Pairs(Kind):
 
     alone: str | None = ""
 
+    is_collection = True
+
     def read(self, value: Any, place: Place) -> dict[str, Any]:
         if isinstance(value, list):
             entries = Items(Pair()).read(value, place)
@@ -365,6 +384,9 @@ class Pairs(Kind):
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return {**base, **later}
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        return {**base, **own}
 
 
 class Environment(Pairs):
@@ -399,6 +421,8 @@ class Record(Kind):
     unused: Sequence[str] = ()
     """Keys of the Compose specification that a swarm does not support: ignored with a warning."""
 
+    is_collection = True
+
     def read(self, value: Any, place: Place) -> Any:
         if not isinstance(value, dict | None):
             glued = isinstance(value, str) and GLUED_KEY.match(value)
@@ -412,6 +436,8 @@ class Record(Kind):
                 read = (inside / key).read(kind, item)
                 if not kind.is_absent(read):
                     found[key] = read
+                elif not kind.is_collection:
+                    place.emptied.add((*place.path, key))
             elif key in self.unused:
                 place.ignore(key)
             elif not key.startswith("x-"):
@@ -457,6 +483,10 @@ class Record(Kind):
         both = {key: self.fields[key].merge(base[key], later[key]) for key in base if key in later}
         return {**base, **later, **both}
 
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        both = {key: self.fields[key].extend(base[key], own[key]) for key in base if key in own}
+        return {**base, **own, **both}
+
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
         """The values that Docker's API has too, by their names there."""
         known = {key: kind for key, kind in self.fields.items() if kind.api and key in value}
@@ -474,6 +504,8 @@ class Named(Kind):
 
     item: Kind
 
+    is_collection = True
+
     def read(self, value: Any, place: Place) -> dict[str, Any]:
         if value is None:
             return {}
@@ -490,6 +522,12 @@ class Named(Kind):
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return {**base, **later}
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        both = {
+            name: self.item.extend(base[name], own[name]) for name in base if base[name] and own.get(name)
+        }
+        return {**base, **own, **both}
 
 
 class Merged(Named):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,11 @@ from typing import Any
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.textfile import decode
 from swarmlet.compose.document import ComposeError, Document, KeyPath, parse
-from swarmlet.compose.envfile import parse_dotenv, variables_in
+from swarmlet.compose.envfile import add_dotenv, variables_in
 from swarmlet.compose.findings import Findings, ignored_options
-from swarmlet.compose.interpolation import Variables, interpolate, substitute
+from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.kinds import Place
+from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
 from swarmlet.compose.schema import DEPRECATED, FILE, SERVICE
 
 ReadFile = Callable[[Path], bytes]
@@ -99,11 +101,13 @@ def read(
 
     `directory` is the base of relative paths, and has the `.env` file. Invalid values are left out and
     recorded in the project's findings: `convert` reports them with its own. Callers that do not call
-    `convert` must call `findings.check`. Raises ComposeError for a file that cannot be read at all.
+    `convert` must call `findings.check`. Raises ComposeError for a file that cannot be read at all,
+    and TooLarge.
     """
     findings = Findings()
-    variables = Variables({**_dotenv(directory, environment, read_file), **environment})
+    variables = Variables(environment, Budget())
     reader = _Reader(environment, variables, read_file, findings, interpolated)
+    reader.add_dotenv(directory)
     files = [reader.file(source, directory) for source in sources]
     content = reader.together(files)
     content = {**content, "services": _enabled(content.get("services", {}), variables)}
@@ -117,12 +121,15 @@ class NoSuchFile(ComposeError):
 
 
 def read_bytes(path: Path, read_file: ReadFile) -> bytes:
-    """Raises NoSuchFile, or ComposeError for a file that cannot be read."""
+    """Raises NoSuchFile, ComposeError for a file that cannot be read, or TooLarge."""
     try:
-        return read_file(path)
+        data = read_file(path)
     except OSError as error:
         kind = NoSuchFile if isinstance(error, FileNotFoundError | IsADirectoryError) else ComposeError
         raise kind(f"open {path}: {(error.strerror or str(error)).lower()}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise TooLarge(f"{path}: the file is too large: at most {FILE_BYTES_MAX >> 20} MiB are read")
+    return data
 
 
 def read_text(path: Path, read_file: ReadFile) -> str:
@@ -138,6 +145,8 @@ class _File:
     document: Document
     directory: Path
     content: Mapping[str, Any] = field(repr=False)
+    overriding: Mapping[str, Set[KeyPath]] = field(repr=False)
+    """By service, the paths at which it inherits nothing: tagged, empty, zero or false."""
 
 
 @dataclass(frozen=True)
@@ -153,17 +162,38 @@ class _Reader:
     included: list[Document] = field(default_factory=list)
     """The documents that any reader of the project has included."""
     extended: dict[Path, _File] = field(default_factory=dict)
+    env_files: dict[Path, tuple[str, ...]] = field(default_factory=dict)
+
+    @property
+    def budget(self) -> Budget:
+        return self.variables.budget
+
+    def add_dotenv(self, directory: Path) -> None:
+        """Adds the variables of `.env`, if there is one."""
+        with suppress(NoSuchFile):
+            self._add_variables(directory / ".env")
+
+    def _add_variables(self, path: Path) -> None:
+        add_dotenv(self._env_text(path), str(path), self.variables, self.findings)
+
+    def _env_text(self, path: Path) -> str:
+        text = read_text(path, self.read_file)
+        with located(str(path)):
+            self.budget.values.use(text.count("\n"), "counting the lines of env files")
+            self.budget.characters.use(len(text))
+        return text
 
     def file(self, source: Source, directory: Path) -> _File:
-        document = parse(source.text, source.name)
+        document = parse(source.text, source.name, self.budget)
         for problem in document.problems:
             self.findings.add(problem)
         if document.next_line:
             self.findings.surprise(source.name, document.next_line, ANOTHER_DOCUMENT)
         if self.interpolated:
             document = interpolate(document, self.variables, self.findings)
-        place = Place(document, self.findings, keeps_variables=not self.interpolated)
-        return _File(document, directory, FILE.read(document.content, place))
+        place = Place(document, self.findings, self.budget, set(), keeps_variables=not self.interpolated)
+        content = FILE.read(document.content, place)
+        return _File(document, directory, content, _by_service(document.replaced | place.emptied))
 
     def together(self, files: Sequence[_File]) -> dict[str, Any]:
         """The merged content of all files; later ones override earlier ones."""
@@ -181,7 +211,10 @@ class _Reader:
         content = dict(_without(file.content, replaced))
         includes = content.pop("include", ())
         services = content.get("services", {})
-        content["services"] = {name: self._completed_service(file, name, replaced) for name in services}
+        inside = _by_service(replaced)
+        content["services"] = {
+            name: self._completed_service(file, name, inside.get(name, frozenset())) for name in services
+        }
         for noun in {"secrets", "configs"} & content.keys():
             content[noun] = {
                 name: _with_absolute(file.directory, "file", found) for name, found in content[noun].items()
@@ -201,14 +234,14 @@ class _Reader:
             raise ComposeError(f"{repeated} includes itself")
         if len(self.included) + len(paths) > INCLUDED_MAX:
             raise ComposeError(f"more than {INCLUDED_MAX} files are included")
-        known = dict(self.variables)
-        if "env_file" in include:
-            for name in include["env_file"]:
-                text = read_text(path := Path(_absolute(file.directory, name)), self.read_file)
-                known = {**_variables_of(text, path, known), **known}
-        else:
-            known = {**_dotenv(directory, known, self.read_file), **known}
-        reader = replace(self, variables=Variables(known), including=(*self.including, *paths), extended={})
+        variables = Variables(self.variables, self.budget)
+        reader = replace(
+            self, variables=variables, including=(*self.including, *paths), extended={}, env_files={}
+        )
+        for name in include.get("env_file", ()):
+            reader._add_variables(Path(_absolute(file.directory, name)))
+        if "env_file" not in include:
+            reader.add_dotenv(directory)
         files = [reader.file(Source(str(path), read_text(path, self.read_file)), directory) for path in paths]
         self.included.extend(each.document for each in files)
         content = reader.together(files)
@@ -229,7 +262,8 @@ class _Reader:
 
     def _completed_service(self, file: _File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
         try:
-            return self._service(file, name, (), _below(("services", name), replaced))
+            with located(f"{file.document.name}:{file.document.line_of(('services', name))}"):
+                return self._with_environment(self._service(file, name, (), replaced))
         except ComposeError as error:
             error.path = ("services", name)
             self.findings.add(error)
@@ -246,6 +280,8 @@ class _Reader:
             return service
         path = ("services", name, "extends")
         heirs = (*heirs, (file.document.name, name))
+        if len(heirs) > DEPTH_MAX:
+            raise TooLarge(f"service {heirs[0][1]} extends a chain of more than {DEPTH_MAX} services")
         origin = self._extended_file(file, extended["file"]) if "file" in extended else file
         wanted = extended["service"]
         if (origin.document.name, wanted) in heirs:
@@ -253,8 +289,13 @@ class _Reader:
         if wanted not in origin.content.get("services", {}):
             text = f'cannot extend service "{wanted}" in {origin.document.name}: service not found'
             raise file.document.error(path, text)
-        replaced = replaced | _below(("services", name), file.document.replaced)
-        return SERVICE.merge(self._service(origin, wanted, heirs, replaced), service)
+        base = self._service(origin, wanted, heirs, replaced | file.overriding.get(name, frozenset()))
+        values, characters = _size(base)
+        self.budget.copies.use(values, "through extends")
+        self.budget.characters.use(characters, "through extends")
+        if len(heirs) == 1:
+            self.budget.ports.use(len(base.get("ports", ())), "counting those that services inherit")
+        return SERVICE.extend(base, service)
 
     def _extended_file(self, file: _File, name: str) -> _File:
         path = Path(_absolute(file.directory, name))
@@ -264,27 +305,42 @@ class _Reader:
         return self.extended[path]
 
     def _with_files(self, file: _File, name: str, service: dict[str, Any]) -> dict[str, Any]:
-        """The service with the values of its variables, and with absolute paths of its mounts."""
-        entries: list[str] = []
+        """The service with the entries of its env files, and with absolute paths of its mounts."""
         for env_file in service.pop("env_file", ()):
-            path = Path(_absolute(file.directory, env_file["path"]))
             try:
-                text = read_text(path, self.read_file)
-                entries += variables_in(text, str(path), self.variables, self.findings)
+                entries = self._entries(Path(_absolute(file.directory, env_file["path"])))
+                service.setdefault("env_file", []).append(entries)
             except NoSuchFile as error:
                 if env_file.get("required", True):
                     self.findings.add(file.document.error(("services", name, "env_file"), str(error)))
-        given = {**dict(entry.split("=", 1) for entry in entries), **service.get("environment", {})}
+        if "volumes" in service:
+            service["volumes"] = [self._with_source(file, volume) for volume in service["volumes"]]
+        return service
+
+    def _entries(self, path: Path) -> tuple[str, ...]:
+        if path not in self.env_files:
+            text = self._env_text(path)
+            self.env_files[path] = tuple(variables_in(text, str(path), self.variables, self.findings))
+        entries = self.env_files[path]
+        self.budget.copies.use(len(entries), "through env_file")
+        self.budget.characters.use(sum(map(len, entries)), "through env_file")
+        return entries
+
+    def _with_environment(self, service: dict[str, Any]) -> dict[str, Any]:
+        """The service with the values of its variables. `environment` wins, even if it is inherited."""
+        entries = (entry.split("=", 1) for entries in service.pop("env_file", ()) for entry in entries)
+        given = {**dict(entries), **service.get("environment", {})}
         if given:
             # Docker's rule: a variable without a value, or with an empty one, gets the user's own. Docker has
             # no `.env`, so that is not used for empty ones.
             service["environment"] = {
-                key: self.variables.get(key) if value is None else value or self.environment.get(key, "")
+                key: self._passed_on(key) if value is None else value or self.environment.get(key, "")
                 for key, value in given.items()
             }
-        if "volumes" in service:
-            service["volumes"] = [self._with_source(file, volume) for volume in service["volumes"]]
         return service
+
+    def _passed_on(self, name: str) -> str | None:
+        return self.variables.inserted(name) if name in self.variables else None
 
     def _with_source(self, file: _File, volume: dict[str, Any] | str) -> dict[str, Any] | str:
         if isinstance(volume, str) or volume.get("type") != "bind":
@@ -305,9 +361,30 @@ def _without(found: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
     }
 
 
-def _below(start: KeyPath, paths: Set[KeyPath]) -> Set[KeyPath]:
-    """The paths below `start`, relative to it."""
-    return {path[len(start) :] for path in paths if path[: len(start)] == start}
+def _by_service(paths: Set[KeyPath]) -> dict[str, set[KeyPath]]:
+    """The paths within services, relative to them."""
+    found: dict[str, set[KeyPath]] = {}
+    for path in paths:
+        if len(path) > 2 and path[0] == "services":
+            found.setdefault(str(path[1]), set()).add(path[2:])
+    return found
+
+
+def _size(value: Any) -> tuple[int, int]:
+    """The number of values in it, and of their characters."""
+    values = characters = 0
+    left = [value]
+    while left:
+        item = left.pop()
+        values += 1
+        if isinstance(item, str):
+            characters += len(item)
+        elif isinstance(item, dict):
+            characters += sum(map(len, item))
+            left += item.values()
+        elif isinstance(item, list | tuple):
+            left += item
+    return values, characters
 
 
 def _with_absolute(directory: Path, key: str, found: dict[str, Any]) -> dict[str, Any]:
@@ -316,27 +393,6 @@ def _with_absolute(directory: Path, key: str, found: dict[str, Any]) -> dict[str
 
 def _absolute(directory: Path, path: str) -> str:
     return path if path.startswith("/") else os.path.normpath(directory / path)
-
-
-def _dotenv(directory: Path, environment: Mapping[str, str], read_file: ReadFile) -> dict[str, str]:
-    """The variables of `.env`, if there is one."""
-    path = directory / ".env"
-    try:
-        text = read_text(path, read_file)
-    except NoSuchFile:
-        return {}
-    return _variables_of(text, path, environment)
-
-
-def _variables_of(text: str, path: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for key, value, has_variables in parse_dotenv(text, str(path)):
-        try:
-            known = Variables({**found, **environment})
-            found[key] = substitute(value, known) if has_variables else value
-        except ValueError:
-            found[key] = value
-    return found
 
 
 def _enabled(services: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:

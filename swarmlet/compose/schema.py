@@ -40,6 +40,7 @@ from swarmlet.compose.syntax import (
     Command,
     Dependencies,
     External,
+    FileReferences,
     Healthcheck,
     HealthTest,
     Hosts,
@@ -220,8 +221,7 @@ FILE_REFERENCE = Record(
     },
     required=("source",),
 )
-_FILE_REFERENCES = Keyed(TextOr(FILE_REFERENCE, lambda text: {"source": text}), key="source")
-"""The secrets or configs of a service."""
+_FILE_OR_NAME = TextOr(FILE_REFERENCE, lambda text: {"source": text})
 _ENV_FILES = TextOrItems(
     TextOr(
         Record({"path": Text(), "required": Switch()}, required=("path",), unused=("format",)),
@@ -274,6 +274,8 @@ class _Service(Record):
         if found is BROKEN:
             return found
         for key, way in _MEANT_FOR_DEPLOY.items():
+            if (*place.path, key) in place.emptied:
+                place.emptied.add((*place.path, "deploy", *way))
             if key in found:
                 amount = found.pop(key)
                 inner = found.setdefault("deploy", {})
@@ -288,7 +290,7 @@ SERVICE = _Service(
         "cap_add": Items(Text(), api="CapabilityAdd"),
         "cap_drop": Items(Text(), api="CapabilityDrop"),
         "command": Command(api="Args"),
-        "configs": _FILE_REFERENCES,
+        "configs": FileReferences(_FILE_OR_NAME, key="source", directory="/"),
         "cpus": Processors(),
         "credential_spec": Record({"config": Text(), "file": Text(), "registry": Text()}),
         "depends_on": Dependencies(_DEPENDENCY),
@@ -317,7 +319,7 @@ SERVICE = _Service(
         "read_only": Flag(api="ReadOnly"),
         "restart": Text(),
         "scale": Count(),
-        "secrets": _FILE_REFERENCES,
+        "secrets": FileReferences(_FILE_OR_NAME, key="source", directory="/run/secrets"),
         "stdin_open": Flag(api="OpenStdin"),
         "stop_grace_period": Duration(api="StopGracePeriod"),
         "stop_signal": Text(api="StopSignal"),

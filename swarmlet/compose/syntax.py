@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -22,8 +23,10 @@ from swarmlet.compose.kinds import (
     Text,
     Value,
 )
+from swarmlet.compose.limits import located
 
 PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
+_PORT_RANGE = re.compile(r"(?<![0-9])0*([0-9]{1,5})-0*([0-9]{1,5})(?![0-9])")
 _UNSPECIFIED = ("0.0.0.0", "::")
 NONE_AS_COMMAND = 'this runs a command NONE, which is never healthy: write ["NONE"], or disable: true'
 
@@ -35,7 +38,7 @@ def split_command(text: str) -> list[str]:
     begins a comment. Raises ValueError for an unclosed quote.
     """
     words: list[str] = []
-    word: str | None = None
+    word: list[str] | None = None
     quote = ""
     rest = iter(text)
     for character in rest:
@@ -43,27 +46,30 @@ def split_command(text: str) -> list[str]:
             following = next(rest, None)
             if following is None:
                 raise ValueError("EOF found after escape character")
-            word = (word or "") + following
+            word = word or []
+            word.append(following)
         elif quote:
             if character == quote:
                 quote = ""
             else:
-                word = (word or "") + character
+                word = word or []
+                word.append(character)
         elif character in "'\"":
-            quote, word = character, word or ""
+            quote, word = character, word or []
         elif character in " \t\r\n":
             if word is not None:
-                words.append(word)
+                words.append("".join(word))
             word = None
         elif character == "#" and word is None:
             for character in rest:
                 if character == "\n":
                     break
         else:
-            word = (word or "") + character
+            word = word or []
+            word.append(character)
     if quote:
         raise ValueError("EOF found when expecting closing quote")
-    return words if word is None else [*words, word]
+    return words if word is None else [*words, "".join(word)]
 
 
 class Command(Kind):
@@ -92,6 +98,10 @@ class HealthTest(Kind):
 
 
 class Healthcheck(Record):
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        inherited = {key: value for key, value in base.items() if key != "test" or "disable" not in own}
+        return super().extend(inherited, own)
+
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
         return {"Test": ["NONE"]} if value.get("disable") else super().to_api(value)
 
@@ -151,13 +161,34 @@ class Keyed(Items):
         found = {self._key_of(entry): entry for entry in (*base, *later)}
         return [found[key] for key in sorted(found)]
 
+    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return self.merge(base, own)
+
     def _key_of(self, entry: dict[str, Any] | str) -> str:
         """The value of `key`; the whole entry if it is a text, which still has variables."""
         return entry if isinstance(entry, str) else entry.get(self.key, "")
 
 
+@dataclass(frozen=True)
+class FileReferences(Keyed):
+    """The secrets or configs of a service. Extending replaces them by their files in the container."""
+
+    directory: str
+
+    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        found = {self._file_of(entry): entry for entry in (*base, *own)}
+        return sorted(found.values(), key=self._key_of)
+
+    def _file_of(self, entry: dict[str, Any] | str) -> str:
+        name = entry if isinstance(entry, str) else entry.get("target") or entry["source"]
+        return posixpath.join(self.directory, name)
+
+
 class Ports(Items):
     def read(self, value: Any, place: Place) -> list[dict[str, Any]]:
+        if isinstance(value, list):
+            with located(f"{place.document.name}:{place.document.line_of(place.path)}"):
+                place.budget.ports.use(sum(map(_count_ports, value)), "counting each port of a range")
         entries = super().read(value, place)
         return [port for entry in entries for port in (entry if isinstance(entry, list) else [entry])]
 
@@ -165,6 +196,23 @@ class Ports(Items):
         """By published port and protocol. Docker ignores the protocol, and loses 53/tcp beside 53/udp."""
         found = {_published_as(port): port for port in (*base, *later)}
         return [found[key] for key in sorted(found)]
+
+    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Compose keeps two targets for one published port, and then cannot start the service."""
+        found = {(_published_as(port), _own_address(port)): port for port in (*base, *own)}
+        return [found[key] for key in sorted(found)]
+
+
+def _own_address(port: dict[str, Any] | str) -> str:
+    """In host mode, each address of the host has a port of that number."""
+    return port.get("host_ip", "") if isinstance(port, dict) and port.get("mode") == "host" else ""
+
+
+def _count_ports(entry: Any) -> int:
+    """How many ports an entry stands for, without expanding it."""
+    text = entry.get("published") if isinstance(entry, dict) else entry
+    ranges = _PORT_RANGE.findall(text) if isinstance(text, str) else ()
+    return max([1, *(int(last) - int(first) + 1 for first, last in ranges if int(last) <= 65535)])
 
 
 @dataclass(frozen=True)
@@ -188,7 +236,7 @@ class Port(Kind):
 
     def _long(self, entry: dict[str, Any], place: Place) -> list[dict[str, Any]]:
         published = entry.get("published")
-        if isinstance(published, str) and re.fullmatch(r"[0-9]+-[0-9]+", published):
+        if isinstance(published, str) and re.fullmatch(r"[0-9]{1,20}-[0-9]{1,20}", published):
             first, last = (int(end) for end in published.split("-"))
             if not first <= last <= 65535:
                 raise (place / "published").misfit("is not a valid port range")
@@ -252,6 +300,9 @@ class Attachments(Named):
         both = {name: {**(base.get(name) or {}), **settings} for name, settings in later.items() if settings}
         return {**later, **base, **both}
 
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        return {name: settings or base.get(name) for name, settings in super().extend(base, own).items()}
+
 
 class Ulimit(Kind):
     """One number for both limits, or one for each."""
@@ -294,9 +345,14 @@ class Logging(Record):
     """A later file's options replace the earlier ones if its driver is another one."""
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
-        if base.get("driver") and later.get("driver") and base["driver"] != later["driver"]:
-            return later
-        return super().merge(base, later)
+        return later if _differ_in_driver(base, later) else super().merge(base, later)
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        return own if _differ_in_driver(base, own) else super().extend(base, own)
+
+
+def _differ_in_driver(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    return "driver" in one and "driver" in other and one["driver"] != other["driver"]
 
 
 class External(Kind):

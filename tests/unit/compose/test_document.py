@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.compose import document
 from swarmlet.compose.document import ComposeError, parse
 
 
@@ -74,7 +73,6 @@ c: [!reset 1, !override 2, !override '3']
         ("a: *b\n", "stack.yml:1: found undefined alias 'b'"),
         ("a: &a\n  b: *a\n", "stack.yml:1: an anchor's value contains itself"),
         ("a: {[1]: 2}\n", "stack.yml:1: a key must be text"),
-        ("a: " + "[" * 500, "stack.yml: nested too deeply"),
         ("a: \x00", "stack.yml: unacceptable character"),
         ('a:\n - "\\uD800"', "stack.yml:2: invalid Unicode character"),
     ],
@@ -109,11 +107,3 @@ def test_what_people_get_wrong_is_named(text: str, message: str) -> None:
         parse(text, "stack.yml")
 
     assert str(raised.value) == message
-
-
-def test_aliases_of_aliases_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(document, "VALUES_MAX", 1000)
-    levels = "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 20))
-
-    with pytest.raises(ComposeError, match="excessive aliasing"):
-        parse(f"a0: &a0 lol\n{levels}", "stack.yml")

@@ -16,6 +16,8 @@ KNOWN = {"FULL": "value", "EMPTY": ""}
         ("$FULL and ${FULL}", "value and value"),
         ("app:$FULL-alpine", "app:value-alpine"),
         ("$$FULL $${FULL}", "$FULL ${FULL}"),
+        ("$(date) $1 ^/api$ $} $$$FULL $", "$(date) $1 ^/api$ $} $value $"),
+        ("${NONE:-a$}b ${NONE:-$1}", "a$b $1"),
         ("[$EMPTY$NONE]", "[]"),
         ("${FULL:-x} ${EMPTY:-x} ${NONE:-x}", "value x x"),
         ("${FULL-x} ${EMPTY-x} ${NONE-x}", "value  x"),
@@ -51,10 +53,8 @@ def test_a_required_variable_that_is_missing_is_said(text: str, message: str) ->
     assert str(raised.value) == message
 
 
-@pytest.mark.parametrize(
-    "text", ["$", "5$", "${", "$}", "${}", "${ A}", "${A!}", "${A:x}", "${A:-", "$1", "${1}"]
-)
-def test_a_dollar_that_begins_nothing_is_refused(text: str) -> None:
+@pytest.mark.parametrize("text", ["${", "${}", "${ A}", "${A!}", "${A:x}", "${A:-", "${1}"])
+def test_a_brace_that_begins_no_variable_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r".*"):
         substitute(text, Variables(KNOWN))
 
@@ -69,7 +69,7 @@ def test_names_without_a_value_are_remembered_unless_there_is_a_default() -> Non
 
 def test_a_value_that_cannot_be_read_is_not_printed() -> None:
     with pytest.raises(ComposeError) as raised:
-        a_project("services: {db: {image: a, environment: {PASSWORD: hid$!den}}}")
+        a_project("services: {db: {image: a, environment: {PASSWORD: 'hid${!den'}}}")
 
     assert "invalid interpolation format for services.db.environment.PASSWORD" in str(raised.value)
     assert "hid" not in str(raised.value)

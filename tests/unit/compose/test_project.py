@@ -230,7 +230,7 @@ def test_what_a_stack_has_no_use_for_is_named_in_one_warning() -> None:
         ("volume_driver: x", "services.web.volume_driver is not supported for a stack. Instead of setting"),
         ("image: '${V:?say which}'", "services.web.image: required variable V is missing a value: say which"),
         ("image: " + "${A:-" * 2000 + "}" * 2000, "services.web.image: variables are nested too deeply"),
-        ("image: '5$'", "invalid interpolation format for services.web.image: you may need to escape"),
+        ("image: '5${'", "invalid interpolation format for services.web.image: you may need to escape"),
     ],
 )
 def test_a_wrong_value_is_told_with_file_line_and_path(line: str, message: str) -> None:

@@ -49,6 +49,9 @@ def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:
         ("healthcheck: {test: NONE}", syntax.NONE_AS_COMMAND),
         ("deploy: {replicas: 010}", kinds.OCTAL),
         ("secrets: [{source: a, mode: 644}]", kinds.DECIMAL_MODE),
+        ("secrets: [{source: a, mode: 400}]", kinds.DECIMAL_MODE),
+        ("configs: [{source: a, mode: 500}]", kinds.DECIMAL_MODE),
+        ("volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 1777}}]", kinds.DECIMAL_MODE),
         ('restart: "no"', service.RESTARTED_ANYWAY),
     ],
 )

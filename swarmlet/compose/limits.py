@@ -1,0 +1,69 @@
+"""Limits on the size of a project, and on what its aliases, variables, ranges and `extends` expand to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from swarmlet.api.errors import InvalidArgument
+
+FILE_BYTES_MAX: Final = 8 << 20
+DEPTH_MAX: Final = 100
+"""Of mappings and lists, and of services that extend each other."""
+
+
+class TooLarge(InvalidArgument):
+    """A limit is exceeded. Not a ComposeError, which is collected while reading goes on."""
+
+    is_located = False
+
+
+class Quota:
+    """An amount that all files of a project share."""
+
+    def __init__(self, limit: int, unit: str) -> None:
+        self.limit = self.left = limit
+        self._unit = unit
+
+    def use(self, amount: int, cause: str = "") -> None:
+        """Raises TooLarge; `cause` is what has multiplied the amount, if anything."""
+        self.left -= amount
+        if self.left < 0:
+            raise TooLarge(f"the stack has more than {self.limit:,} {self._unit}{cause and f' ({cause})'}")
+
+
+class Budget:
+    """What is left for a project."""
+
+    def __init__(self) -> None:
+        self.values = Quota(100_000, "values")
+        """In YAML, with each use of an alias; and lines of env files."""
+        self.copies = Quota(500_000, "repeated values")
+        """What `extends`, `env_file` and variables insert."""
+        self.characters = Quota(32_000_000, "characters")
+        self.ports = Quota(50_000, "ports")
+        self.data_bytes = Quota(256 << 20, "bytes in secrets and configs")
+
+
+@contextmanager
+def located(place: str) -> Iterator[None]:
+    """Begins the text of TooLarge with the place, unless it has a more exact one."""
+    try:
+        yield
+    except TooLarge as error:
+        if not error.is_located:
+            error.args, error.is_located = (f"{place}: {error}",), True
+        raise
+
+
+def read_stream(stream: BinaryIO) -> bytes:
+    """No more than it takes to know that a file is too large: it may have no end."""
+    return stream.read(FILE_BYTES_MAX + 1)
+
+
+def read_file(path: Path) -> bytes:
+    """Like `read_stream`. Raises OSError."""
+    with path.open("rb") as stream:
+        return read_stream(stream)
