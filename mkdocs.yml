@@ -31,6 +31,7 @@ nav:
       - Containers: containers.md
       - Placement: placement.md
       - Restarts: restarts.md
+      - Volumes: volumes.md
       - Jobs: jobs.md
       - Secrets and configs: secrets.md
       - Stacks: stacks.md

@@ -10,6 +10,7 @@ from swarmlet.api import pb
 
 RESTART_DELAY_NS = 5 * 10**9
 UPDATE_MONITOR_NS = 5 * 10**9
+STICKY_WAIT_NS = 300 * 10**9
 STOP_GRACE_PERIOD_NS = 10 * 10**9
 
 

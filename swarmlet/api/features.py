@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -25,7 +25,9 @@ between managers and agents, as both ignore what they do not know; where that is
 node's description says which level its version knows.
 
 1: the first that there is; it asks for nothing that versions before it do not do.
+2: volume claims.
 """
+VOLUME_CLAIMS_LEVEL = 2
 
 
 class VersionTooOld(FailedPrecondition):

@@ -170,10 +170,10 @@ class Client:
                 if error.code is not StatusCode.ABORTED or not attempts.pause():
                     raise
 
-    def remove(self, kind: type[Message], object_id: str, **fields: bool) -> None:
-        """Raises CliError."""
+    def remove(self, kind: type[Message], object_id: str, **fields: bool) -> Any:
+        """Returns the response. Raises CliError."""
         name = kind.DESCRIPTOR.name
-        self._ask(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
+        return self._ask(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
 
     def _ask(self, way: Callable[..., Any], method: str, **fields: Any) -> Any:
         return way(getattr(self.control, method), getattr(control_pb2, f"{method}Request")(**fields))

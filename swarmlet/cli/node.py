@@ -225,4 +225,9 @@ def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, 
 def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
     """Remove one or more nodes from the swarm"""
     client = options.connect()
-    tell_each(args, lambda node: client.remove(pb.Node, client.get(pb.Node, node).id, force=force))
+
+    def remove(reference: str) -> None:
+        response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
+        warn(response.warnings, f"WARNING: {reference}: ")
+
+    tell_each(args, remove)

@@ -156,6 +156,10 @@ def _placement(placement: pb.Placement) -> Iterator[str]:
         yield f" Max Replicas Per Node:   {placement.max_replicas}"
     if placement.sticky_volumes:
         yield " Sticky Volumes:   true"
+    if placement.HasField("sticky_wait_ns"):
+        yield f" Sticky Wait:   {format_duration(placement.sticky_wait_ns)}"
+    if placement.HasField("pin_volumes"):
+        yield f" Pin Volumes:   {str(placement.pin_volumes).lower()}"
 
 
 def _restart(policy: pb.RestartPolicy) -> Iterator[str]:

@@ -27,6 +27,7 @@ _NOUNS = {
     "stack": Lazy("swarmlet.cli.stack", "stack", "Manage Swarm stacks"),
     "swarm": Lazy("swarmlet.cli.swarm", "swarm", "Manage Swarm"),
     "system": Lazy("swarmlet.cli.system", "system", "Manage this daemon"),
+    "volume": Lazy("swarmlet.cli.volume", "volume", "Manage the local volumes of all nodes"),
     "version": Lazy("swarmlet.cli.toplevel", "version", "Show the version of this program and its daemon"),
     # What Docker's users type without a noun.
     "attach": Lazy("swarmlet.cli.execution", "attach", hidden=True),

@@ -185,6 +185,11 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
         "duration",
         f"Double the delay after each consecutive failure, up to this {_ANY_UNIT}",
     ),
+    (
+        "--sticky-wait",
+        "duration",
+        f"With --sticky-volumes, how long a task waits for a node that is away {_ANY_UNIT} (default 5m)",
+    ),
     ("--restart-window", "duration", f"Window used to evaluate the restart policy {_ANY_UNIT}"),
     ("--rollback-delay", "duration", f"Delay between task rollbacks {_ANY_UNIT} (default 0s)"),
     (
@@ -245,6 +250,7 @@ _SWITCHES: tuple[tuple[str, str], ...] = (
     ("--init", "Use an init inside each service container to forward signals and reap processes"),
     ("--no-healthcheck", "Disable any container-specified HEALTHCHECK"),
     ("--no-resolve-image", "Do not query the registry to resolve image digest and supported platforms"),
+    ("--pin-volumes", "Run tasks only on the node that has their local volumes, and wait for it"),
     ("--privileged", "Give extended privileges to the containers"),
     ("-q --quiet", "Suppress progress output"),
     ("--read-only", "Mount the container's root filesystem as read only"),

@@ -46,7 +46,12 @@ CONTAINER = {
     "oom_score_adj": "oom_score_adj",
     "stop_grace_period": "stop_grace_period_ns",
 }
-PLACEMENT = {"replicas_max_per_node": "max_replicas", "sticky_volumes": "sticky_volumes"}
+PLACEMENT = {
+    "replicas_max_per_node": "max_replicas",
+    "pin_volumes": "pin_volumes",
+    "sticky_volumes": "sticky_volumes",
+    "sticky_wait": "sticky_wait_ns",
+}
 _RESTART = {
     "restart_condition": "condition",
     "restart_delay": "delay_ns",

@@ -216,6 +216,9 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @click.option("--task-history-limit", type=_INT, help="Task history retention limit")
 @click.option("--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots")
 @click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
+@BoolFlag.option(
+    "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
+)
 @click.option(
     "--rebalance",
     type=click.Choice(["on", "off"]),
@@ -246,6 +249,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         set_given(spec.dispatcher, given, {"dispatcher_heartbeat": "heartbeat_period_ns"})
         set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
         set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
+        set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
 

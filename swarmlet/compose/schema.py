@@ -185,7 +185,9 @@ EXTRAS = Record(
         ),
         **SCHEDULE.fields,
         "restart_max_delay": Duration(api="MaxDelay"),
+        "pin_volumes": Flag(api="PinVolumes"),
         "sticky_volumes": Flag(api="StickyVolumes"),
+        "sticky_wait": Duration(api="StickyWait"),
     }
 )
 """What Docker's services do not have; its client lets a service have any key that begins with x-."""

@@ -65,7 +65,7 @@ class ServiceConverter:
                 "RestartPolicy": self._restart_policy(deploy.get("RestartPolicy")),
                 "Placement": {
                     **deploy.get("Placement", {}),
-                    "StickyVolumes": self._extras.get("StickyVolumes"),
+                    **{key: self._extras.get(key) for key in ("PinVolumes", "StickyVolumes", "StickyWait")},
                 },
                 "LogDriver": schema.LOGGING.to_api(self._service.get("logging", {})) or None,
                 "Networks": self._networks(),

@@ -12,6 +12,7 @@ from swarmlet.ca.provided import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.part import Part
 from swarmlet.control.privileges import validate_allowed
+from swarmlet.control.volumes import require_claims
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -34,6 +35,8 @@ class Clusters(Part):
             changed = pb.Cluster()
             changed.CopyFrom(current)
             if request.HasField("spec"):
+                if request.spec.orchestration.pin_volumes:
+                    require_claims(transaction.view)
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
             root_pem = current.root_ca.certificate_pem

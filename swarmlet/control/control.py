@@ -27,11 +27,12 @@ from swarmlet.control.nodes import Nodes
 from swarmlet.control.payloads import Payloads
 from swarmlet.control.services import Services
 from swarmlet.control.tasks import Tasks
+from swarmlet.control.volumes import Volumes
 from swarmlet.control.watch import Watches
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks, Watches):
+class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks, Volumes, Watches):
     """The service Control on one manager; the methods are those of the rpcs."""
 
     log_source: LogSource

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.api.volumes import volume_names
 from swarmlet.api.words import word_of
 from swarmlet.control.filters import Wanted, has_labels, has_prefix
 from swarmlet.store.tables import StoredObject, kind_of
@@ -18,9 +19,10 @@ ACTIONS = {
     pb.CHANGE_KIND_DELETE: "remove",
 }
 CONTAINER = "container"
+VOLUME = "volume"
 SCOPE = "swarm"
-# Docker has the last three too; a swarm reports no events of them.
-_BY_NAME = ("node", "service", "network", "secret", "config", CONTAINER, "volume", "plugin", "daemon")
+# Docker has the last two too; a swarm reports no events of them.
+_BY_NAME = ("node", "service", "network", "secret", "config", CONTAINER, VOLUME, "plugin", "daemon")
 FILTERS = frozenset({"type", "event", "scope", "label", "image", *_BY_NAME})
 _LABEL = "com.docker.swarm."
 
@@ -31,7 +33,9 @@ def is_event(change: Change) -> bool:
     if isinstance(change.current, pb.Cluster):
         return False
     if isinstance(change.current, pb.Task):
-        return any(True for _ in _container_actions(old, new))
+        return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
+    if isinstance(change.current, pb.VolumeClaim) and new is None and change.current.spec.released:
+        return False
     return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec
 
 
@@ -53,7 +57,18 @@ def _nameplate(value: StoredObject | None) -> StoredObject | None:
 def events_of(change: Change) -> Iterator[pb.Event]:
     """The change's events, in order; a report of a task may stand for several."""
     value = change.current
+    if isinstance(value, pb.VolumeClaim):
+        is_released = change.new is None or value.spec.released
+        event = _event(change, VOLUME, "release" if is_released else "claim", value.spec.name)
+        event.attributes.update(name=value.spec.name, node=value.spec.hostname)
+        yield event
+        return
     if isinstance(value, pb.Task):
+        for name in volume_names(value) if _leaves_volumes(change) else ():
+            event = _event(change, VOLUME, "abandon", name)
+            event.attributes.update(name=name, node=value.left_volumes_on)
+            event.attributes[f"{_LABEL}service.name"] = value.service_name
+            yield event
         for action in _container_actions(change.old, change.new):
             status = value.status
             event = _event(change, CONTAINER, action, status.container_status.container_id or value.id)
@@ -98,6 +113,12 @@ def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:
 
 def _event(change: Change, kind: str, action: str, actor_id: str) -> pb.Event:
     return pb.Event(type=kind, action=action, actor_id=actor_id, time=change.time, index=change.index)
+
+
+def _leaves_volumes(change: Change) -> bool:
+    """Whether a task has just been assigned to another node than the one with its sticky volumes."""
+    new = change.new
+    return isinstance(new, pb.Task) and bool(new.left_volumes_on) and change.differs(lambda t: t.node_id)
 
 
 def _container_actions(old: StoredObject | None, new: StoredObject | None) -> Iterator[str]:

@@ -170,6 +170,10 @@ class ControlInterface:
         pb.DiagnoseNetworksRequest, pb.DiagnoseNetworksResponse, what="nodes' reports"
     )
 
+    list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
+    claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
+    release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)
+
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)
     service_logs = _collect(pb.ServiceLogsRequest, pb.ServiceLogsResponse, what="logs")

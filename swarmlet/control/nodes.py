@@ -8,6 +8,7 @@ from swarmlet.api.words import by_word
 from swarmlet.control import filters
 from swarmlet.control.part import Part
 from swarmlet.control.references import find_node
+from swarmlet.control.volumes import left_behind_warnings
 from swarmlet.raft.changes import LOSS_OF_QUORUM, keeps_majority, meaning_of_a_loss
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -48,6 +49,7 @@ class Nodes(Part):
         if request.spec.availability not in pb.NodeAvailability.values():
             raise InvalidArgument(f"invalid Availability: {request.spec.availability}")
         warning = ""
+        left_behind: list[str] = []
         asked_for = pb.Node(id=request.node_id)
 
         def update(transaction: Transaction) -> None:
@@ -60,6 +62,8 @@ class Nodes(Part):
                 warning = self._check_demotion(transaction.view, current, is_forced=request.force)
             elif request.spec.role == pb.NODE_ROLE_MANAGER and not was_manager:
                 _check_version(transaction.view, current)
+            if request.spec.availability == pb.NODE_AVAILABILITY_DRAIN != current.spec.availability:
+                left_behind[:] = left_behind_warnings(transaction.view, current, is_removed=False)
             if request.spec != current.spec:
                 with transaction.edit(current) as changed:
                     changed.spec.CopyFrom(request.spec)
@@ -70,10 +74,12 @@ class Nodes(Part):
         except NotFound:
             # It was removed after the update, or before this call was repeated: the update was done.
             node = asked_for
-        warnings = [warning] if warning else []
+        warnings = [warning, *left_behind] if warning else left_behind
         return pb.UpdateNodeResponse(node=self._shown(node), index=index, warnings=warnings)
 
     async def remove_node(self, request: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
+        warnings: list[str] = []
+
         def remove(transaction: Transaction) -> None:
             node = self._find_node(transaction.view, request.node_id)
             if any(member.node_id == node.id for member in self.agreement.members):
@@ -83,10 +89,11 @@ class Nodes(Part):
                 )
             if node.status.state == pb.NODE_STATE_READY and not request.force:
                 raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
+            warnings[:] = left_behind_warnings(transaction.view, node, is_removed=True)
             transaction.delete(pb.Node, node.id)
 
         index = await self._commit(request.operation_id, remove)
-        return pb.RemoveNodeResponse(index=index)
+        return pb.RemoveNodeResponse(index=index, warnings=warnings)
 
     def _check_demotion(self, view: Tables, node: pb.Node, *, is_forced: bool) -> str:
         """The warning, if any. Raises FailedPrecondition if the managers would lose their majority."""

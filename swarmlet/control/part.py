@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
@@ -26,6 +26,8 @@ from swarmlet.store.tables import StoredObject, T
 
 if TYPE_CHECKING:
     from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+V = TypeVar("V")
 
 OBJECTS_AT_A_TIME = 500
 """Objects copied before other work gets a turn on the event loop."""
@@ -145,7 +147,7 @@ class Part(ControlInterface):
         return pb.REACHABILITY_UNREACHABLE if lost else pb.REACHABILITY_REACHABLE
 
 
-async def in_turns(values: Sequence[T]) -> AsyncIterator[T]:
+async def in_turns(values: Sequence[V]) -> AsyncIterator[V]:
     """Yields the values, pausing now and then for the event loop.
 
     Stored objects never change, so a list taken from the view stays consistent.

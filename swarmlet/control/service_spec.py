@@ -136,6 +136,8 @@ def _validate_task(task: pb.TaskSpec) -> None:
         raise InvalidArgument("TaskSpec: restart-delay cannot be negative")
     if task.restart_policy.window_ns < 0:
         raise InvalidArgument("TaskSpec: restart-window cannot be negative")
+    if task.placement.sticky_wait_ns < 0:
+        raise InvalidArgument("TaskSpec: sticky-wait cannot be negative")
     if task.restart_policy.max_delay_ns < 0:
         raise InvalidArgument("TaskSpec: restart-max-delay cannot be negative")
     parse_constraints(list(task.placement.constraints))

@@ -23,6 +23,7 @@ from swarmlet.control.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
+from swarmlet.control.volumes import require_claims, unpinned_warnings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -83,10 +84,11 @@ class Services(Part):
             check_ports(transaction.view, service.spec, service_id=service_id)
             _check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
+            _check_level(transaction.view, service.spec)
             transaction.create(service)
 
         index = await self._commit(operation_id, create)
-        warnings = self._warnings(asked.task_template)
+        warnings = self._warnings(asked, None)
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
@@ -115,6 +117,7 @@ class Services(Part):
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id)
             _check_references(view, changed.spec)
+            _check_level(view, changed.spec)
             store_changed(transaction, changed)
 
         index = await self._commit(request.operation_id, update)
@@ -123,15 +126,17 @@ class Services(Part):
         except NotFound:
             # It was removed after the update, or before this call was repeated: the update was done.
             service = asked_for
-        warnings = self._warnings(service.spec.task_template)
+        warnings = self._warnings(service.spec, asked_for.spec)
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (asked_for, service))
             warnings += volume_warnings(before, after)
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
-    def _warnings(self, template: pb.TaskSpec) -> list[str]:
+    def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
         """Warnings about settings that are accepted, but will not do what the user expects."""
+        template = spec.task_template
         return [
+            *unpinned_warnings(self.store.view, spec, before),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]
@@ -277,6 +282,12 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
     if is_forced or (before is None and after is None):
         is_beside = after is not None and after.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
         begin_run(job.job_status, now, beside=is_beside)
+
+
+def _check_level(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
+    if spec.task_template.placement.pin_volumes:
+        require_claims(view)
 
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:

@@ -15,6 +15,7 @@ from swarmlet.api import pb
 from swarmlet.dashboard import problems
 from swarmlet.dashboard.problems import Health, Problem
 from swarmlet.dashboard.rows import ROWS, Row
+from swarmlet.dashboard.volumes import volume_problems
 
 NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost": 0, "self": "", "answers": ""}
 
@@ -156,4 +157,6 @@ class Picture:
         down = [found for found in of_nodes if found is not None]
         names = {node["id"]: node["name"] for node in nodes.values()}
         managers = problems.manager_problems(self.standing, names, {found.id for found in down})
-        return problems.sorted_problems([*managers, *down, *self._service_problems.values()])
+        services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
+        volumes = volume_problems(services, self._tasks_of, nodes, claims)
+        return problems.sorted_problems([*managers, *down, *volumes, *self._service_problems.values()])

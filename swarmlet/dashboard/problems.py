@@ -73,7 +73,7 @@ class Health:
 class Problem:
     severity: str
     kind: str
-    """One of "majority", "manager", "node" and "service"."""
+    """One of "majority", "manager", "node", "volume" and "service"."""
     id: str
     title: str
     reason: str = ""
@@ -240,5 +240,5 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
     """Worst first, and among equals the newest."""
-    order = {"majority": 0, "node": 1, "manager": 2, "service": 3}
+    order = {"majority": 0, "node": 1, "manager": 2, "volume": 3, "service": 4}
     return sorted(problems, key=lambda p: (_SEVERITIES.index(p.severity), order[p.kind], -p.since, p.title))

@@ -13,7 +13,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.volumes import volume_names
 from swarmlet.api.words import word_of
+from swarmlet.store.volumes import ignores_claims
 
 Row = dict[str, Any]
 
@@ -40,6 +42,7 @@ def node_row(node: pb.Node) -> Row:
         "version": described.swarmlet_version,
         "platform": f"{described.platform.os}/{described.platform.architecture}",
         "labels": dict(node.spec.labels),
+        "volumes": list(described.volumes.names),
         "overlays": described.engine.without_overlays,
     }
 
@@ -80,6 +83,7 @@ def service_row(service: pb.Service) -> Row:
         "networks": [each.target for each in (template.networks or spec.networks)],
         "secrets": [each.secret_id for each in container.secrets],
         "configs": [each.config_id for each in container.configs],
+        "volumes": _written_volumes(service),
         "cpuLimit": resources.limits.nano_cpus / 1e9,
         "memoryLimit": resources.limits.memory_bytes,
         "cpuReserved": resources.reservations.nano_cpus / 1e9,
@@ -91,6 +95,18 @@ def service_row(service: pb.Service) -> Row:
         "lastRun": seconds(service.job_status.last_execution),
         "autoscale": service.autoscale_status.message,
     }
+
+
+def _written_volumes(service: pb.Service) -> list[str]:
+    """The local volumes that the first replica writes to; none with --pin-volumes=false."""
+    template = service.spec.task_template
+    if not template.container_spec.mounts or ignores_claims(template.placement):
+        return []
+    task = pb.Task(
+        slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
+    )
+    task.spec.container_spec.mounts.extend(m for m in template.container_spec.mounts if not m.read_only)
+    return volume_names(task)
 
 
 def _replicas(mode: pb.ServiceMode) -> int | None:
@@ -123,6 +139,8 @@ def task_row(task: pb.Task) -> Row:
         "restarts": task.restarts,
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }
+    if task.left_volumes_on:
+        row.update(leftOn=task.left_volumes_on, leftVolumes=volume_names(task))
     if task.HasField("job_iteration"):
         row["iteration"] = task.job_iteration.index
     return {key: value for key, value in row.items() if value or key in ("iteration", "state")}
@@ -156,6 +174,18 @@ def file_row(value: pb.Secret | pb.Config) -> Row:
     }
 
 
+def claim_row(claim: pb.VolumeClaim) -> Row:
+    spec = claim.spec
+    return {
+        "id": claim.id,
+        "name": spec.name,
+        "replica": spec.replica,
+        "node": spec.node_id,
+        "hostname": spec.hostname,
+        "released": spec.released,
+    }
+
+
 ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "node": node_row,
     "service": service_row,
@@ -163,5 +193,6 @@ ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "network": network_row,
     "secret": file_row,
     "config": file_row,
+    "volume_claim": claim_row,
 }
 """By the kinds of `control.watch`."""

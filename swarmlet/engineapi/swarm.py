@@ -33,6 +33,7 @@ async def update(request: web.Request) -> web.Response:
     # Docker's clients do not know these, and leave them out of what they send back.
     asked.spec.allowed_privileges[:] = current.allowed_privileges
     asked.spec.orchestration.rebalance = current.orchestration.rebalance
+    asked.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
     await control.update_cluster(asked)
     return done()
 

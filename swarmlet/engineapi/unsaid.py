@@ -28,6 +28,8 @@ _UNSAID: Final[tuple[tuple[str, str, Version], ...]] = (
     ("mode.global_job", "schedule", NEVER),
     ("task_template.restart_policy", "max_delay_ns", NEVER),
     ("task_template.placement", "sticky_volumes", NEVER),
+    ("task_template.placement", "sticky_wait_ns", NEVER),
+    ("task_template.placement", "pin_volumes", NEVER),
     ("task_template.container_spec.privileges", "privileged", NEVER),
     ("task_template.container_spec.privileges", "devices", NEVER),
     ("task_template.container_spec.privileges", "device_requests", NEVER),

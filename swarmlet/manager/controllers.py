@@ -15,6 +15,7 @@ from swarmlet.manager.rotation import ROOT_ROTATION
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
 from swarmlet.manager.usage import UsageBook
+from swarmlet.manager.volumeclaims import VolumeClaims
 
 
 def all_controllers(usage: UsageBook) -> list[Controller]:
@@ -25,6 +26,7 @@ def all_controllers(usage: UsageBook) -> list[Controller]:
         JOBS,
         Allocator(),
         Scheduler(),
+        VolumeClaims(),
         Rebalancer(),
         Autoscaler(usage),
         Reaper(),

@@ -151,6 +151,7 @@ class NodeNetwork:
             assert isinstance(self.runtime, DockerRuntime)
             self._guest_networks = self.runtime.guests
             self.runtime.engine_changed = self.guests_changed
+            self.runtime.follow_volumes(self.guests_changed)
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
                 self.runtime.overlay_key_use = self._plane.key_use

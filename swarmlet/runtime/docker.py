@@ -39,6 +39,7 @@ from swarmlet.runtime.docker_execution import attach, begin_command, run_command
 from swarmlet.runtime.docker_guests import GuestNetworks
 from swarmlet.runtime.docker_images import lacks_image
 from swarmlet.runtime.docker_info import described, managed_plugins, told_by_engine
+from swarmlet.runtime.docker_inventory import Inventory
 from swarmlet.runtime.docker_networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker_volumes import reconcile_volumes
 from swarmlet.runtime.hosts_file import hidden
@@ -65,6 +66,7 @@ class DockerRuntime(Containers):
         super().__init__(url, owner=owner)
         self.hostname = hostname
         self.guests = GuestNetworks(self.engine, self.networks)
+        self._inventory = Inventory(self.engine)
         self.balancer = ""
         self.overlay_key_use: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """As `Overlays.key_use`."""
@@ -78,6 +80,10 @@ class DockerRuntime(Containers):
         self.networks.why_no_overlays = why_not
         self.networks.why_no_encryption = why_no_encryption
         self.balancer = balancer
+
+    def follow_volumes(self, changed: Callable[[], None]) -> None:
+        """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
+        self._background.begin(self._inventory.follow(changed))
 
     async def describe(self) -> pb.NodeDescription:
         """Raises EngineUnavailable."""
@@ -98,6 +104,7 @@ class DockerRuntime(Containers):
                 memory_bytes=info["MemTotal"],
                 generic_resources=told_by_engine(info.get("GenericResources") or ()),
             ),
+            volumes=await self._inventory.current(),
             engine=pb.EngineDescription(
                 engine_version=info["ServerVersion"],
                 labels=dict(label.partition("=")[::2] for label in info.get("Labels") or ()),

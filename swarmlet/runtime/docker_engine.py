@@ -120,6 +120,13 @@ class Engine:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_events.wait(), 1.0)
 
+    async def events(self, filters: Mapping[str, list[str]]) -> AsyncGenerator[Json | None, None]:
+        """Yields None once connected, then the events that pass the filters, until the engine stops."""
+        async with self._stream("/events", {"filters": json.dumps(filters)}) as response:
+            yield None
+            async for event in documents(response):
+                yield event
+
     async def containers(self) -> list[Json]:
         """Every container with our labels, running or not, in the engine's short form."""
         return list(await self.call(APIClient.containers, all=True, filters={"label": self._labels}))

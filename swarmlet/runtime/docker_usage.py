@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,8 +13,7 @@ from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker_config import TASK_ID_LABEL
 from swarmlet.runtime.docker_connection import EngineRefused
 from swarmlet.runtime.docker_engine import Engine, Json
-
-_ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+from swarmlet.runtime.docker_inventory import ANONYMOUS
 
 
 async def container_usage(engine: Engine, container_id: str) -> Usage:
@@ -186,7 +184,7 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
     """Only anonymous ones: engines before 23.0 would also prune named ones, with the data of services."""
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
-        is_unused = usage.get("RefCount") == 0 and _ANONYMOUS.fullmatch(volume["Name"])
+        is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
         if is_unused and _is_meant(volume.get("Labels") or {}, options):
             await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])

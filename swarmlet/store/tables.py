@@ -14,9 +14,12 @@ from typing import Any, Generic, TypeVar
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.volumes import volume_names
 
-StoredObject = pb.Cluster | pb.Node | pb.Service | pb.Task | pb.Network | pb.Secret | pb.Config
-T = TypeVar("T", pb.Cluster, pb.Node, pb.Service, pb.Task, pb.Network, pb.Secret, pb.Config)
+StoredObject = (
+    pb.Cluster | pb.Node | pb.Service | pb.Task | pb.Network | pb.Secret | pb.Config | pb.VolumeClaim
+)
+T = TypeVar("T", pb.Cluster, pb.Node, pb.Service, pb.Task, pb.Network, pb.Secret, pb.Config, pb.VolumeClaim)
 
 IndexKeys = Callable[[T], Iterable[object]]
 
@@ -195,6 +198,7 @@ class Tables:
                 "address": _addresses_of_node,
                 "share": lambda n: [(s.network_id, len(networks.addresses_of(s))) for s in n.shares],
                 "guest_network": lambda n: {guest.network_id for guest in n.description.guests},
+                "volume": lambda n: n.description.volumes.names,
                 "share_network": lambda n: [s.network_id for s in n.shares],
             },
             dates_specs=True,
@@ -225,6 +229,7 @@ class Tables:
                 "node_network": lambda t: [(t.node_id, i) for i in _networks_of_task(t)] if t.node_id else [],
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
+                "local_volume": volume_names,
                 "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
             },
             followed=["node"],
@@ -244,6 +249,9 @@ class Tables:
             pb.Config,
             unique_name=lambda c: "" if c.replaced_by else c.spec.name,
             indexes={"name": lambda c: [c.spec.name]},
+        )
+        self.volume_claims = Table(
+            pb.VolumeClaim, indexes={"name": lambda c: [c.spec.name], "node": lambda c: [c.spec.node_id]}
         )
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())

@@ -175,6 +175,21 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
                 _registered_method=True)
+        self.ListVolumes = channel.unary_unary(
+                '/swarmlet.v1.Control/ListVolumes',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesResponse.FromString,
+                _registered_method=True)
+        self.ClaimVolume = channel.unary_unary(
+                '/swarmlet.v1.Control/ClaimVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeResponse.FromString,
+                _registered_method=True)
+        self.ReleaseVolume = channel.unary_unary(
+                '/swarmlet.v1.Control/ReleaseVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/swarmlet.v1.Control/Watch',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.WatchRequest.SerializeToString,
@@ -413,6 +428,24 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListVolumes(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClaimVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -634,6 +667,21 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveNetwork,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.SerializeToString,
+            ),
+            'ListVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListVolumes,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesResponse.SerializeToString,
+            ),
+            'ClaimVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeResponse.SerializeToString,
+            ),
+            'ReleaseVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -1457,6 +1505,87 @@ class Control:
             '/swarmlet.v1.Control/RemoveNetwork',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListVolumes',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClaimVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ClaimVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ClaimVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ReleaseVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,9 @@ class ControlStub:
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]
+    ListVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]
+    ClaimVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]
+    ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
@@ -119,6 +122,9 @@ class ControlAsyncStub(ControlStub):
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]  # type: ignore[assignment]
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]  # type: ignore[assignment]
+    ListVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]  # type: ignore[assignment]
+    ClaimVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]  # type: ignore[assignment]
+    ReleaseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]  # type: ignore[assignment]
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]  # type: ignore[assignment]
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
@@ -330,6 +336,27 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNetworkResponse, _abc.Awaitable[_control_pb2.RemoveNetworkResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListVolumes(
+        self,
+        request: _control_pb2.ListVolumesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListVolumesResponse, _abc.Awaitable[_control_pb2.ListVolumesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ClaimVolume(
+        self,
+        request: _control_pb2.ClaimVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ClaimVolumeResponse, _abc.Awaitable[_control_pb2.ClaimVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ReleaseVolume(
+        self,
+        request: _control_pb2.ReleaseVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ReleaseVolumeResponse, _abc.Awaitable[_control_pb2.ReleaseVolumeResponse]]: ...
 
     @_abc_1.abstractmethod
     def Watch(

@@ -620,6 +620,32 @@ class Guest(_message.Message):
 Global___Guest: _TypeAlias = Guest  # noqa: Y015
 
 @_typing.final
+class VolumeInventory(_message.Message):
+    """The named volumes on a node's own disks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    is_complete: _builtins.bool
+    """False where there are too many to report, and for versions that report none."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        is_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
+
+@_typing.final
 class NodeDescription(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -629,6 +655,7 @@ class NodeDescription(_message.Message):
     ENGINE_FIELD_NUMBER: _builtins.int
     TLS_INFO_FIELD_NUMBER: _builtins.int
     GUESTS_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
     SWARMLET_VERSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -645,6 +672,8 @@ class NodeDescription(_message.Message):
     def tls_info(self) -> Global___TLSInfo: ...
     @_builtins.property
     def guests(self) -> _containers.RepeatedCompositeFieldContainer[Global___Guest]: ...
+    @_builtins.property
+    def volumes(self) -> Global___VolumeInventory: ...
     def __init__(
         self,
         *,
@@ -654,12 +683,13 @@ class NodeDescription(_message.Message):
         engine: Global___EngineDescription | None = ...,
         tls_info: Global___TLSInfo | None = ...,
         guests: _abc.Iterable[Global___Guest] | None = ...,
+        volumes: Global___VolumeInventory | None = ...,
         swarmlet_version: _builtins.str = ...,
         feature_level: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1288,6 +1318,7 @@ class Task(_message.Message):
     MOVES_FROM_FIELD_NUMBER: _builtins.int
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
+    LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -1308,6 +1339,8 @@ class Task(_message.Message):
     """How many before it in its slot ended by themselves one after the other, each soon after
     its start; counted where the restart policy has a max_delay.
     """
+    left_volumes_on: _builtins.str
+    """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -1369,10 +1402,11 @@ class Task(_message.Message):
         moves_from: _builtins.str = ...,
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
+        left_volumes_on: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "restarts", b"restarts", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "restarts", b"restarts", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1524,3 +1558,82 @@ class Config(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Config: _TypeAlias = Config  # noqa: Y015
+
+@_typing.final
+class VolumeClaimSpec(_message.Message):
+    """---- volumes -------------------------------------------------------------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    RELEASED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    replica: _builtins.int
+    """1, except for the other replicas of a service that has one per node: each has its own volume."""
+    node_id: _builtins.str
+    hostname: _builtins.str
+    """Outlives the node's object, and finds the host if it joins again."""
+    released: _builtins.bool
+    """The claim binds nothing any more. It stays while the node has the volume, so that the next task
+    does not wait for that copy again.
+    """
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        replica: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        released: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "name", b"name", "node_id", b"node_id", "released", b"released", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeClaimSpec: _TypeAlias = VolumeClaimSpec  # noqa: Y015
+
+@_typing.final
+class VolumeClaim(_message.Message):
+    """Binds the tasks that use a local volume to the node that has its data. From feature level 2 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    UPDATED_AT_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    HAS_DATA_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    has_data: _builtins.bool
+    """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
+    @_builtins.property
+    def version(self) -> Global___Version: ...
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def updated_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def spec(self) -> Global___VolumeClaimSpec: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        version: Global___Version | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        updated_at: _timestamp_pb2.Timestamp | None = ...,
+        spec: Global___VolumeClaimSpec | None = ...,
+        has_data: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeClaim: _TypeAlias = VolumeClaim  # noqa: Y015

@@ -1357,9 +1357,17 @@ class Placement(_message.Message):
     MAX_REPLICAS_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
     STICKY_VOLUMES_FIELD_NUMBER: _builtins.int
+    PIN_VOLUMES_FIELD_NUMBER: _builtins.int
+    STICKY_WAIT_NS_FIELD_NUMBER: _builtins.int
     max_replicas: _builtins.int
     sticky_volumes: _builtins.bool
     """A task goes where the last one of its slot ran, and its volumes are, if that node can run it."""
+    pin_volumes: _builtins.bool
+    """Tasks claim their local volumes, and then run on no other node. Absent: as the cluster's spec says,
+    and claims that exist are followed. False: claims are ignored.
+    """
+    sticky_wait_ns: _builtins.int
+    """How long a task with sticky volumes waits for a node that is down, drained or paused; absent: 5 min."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1374,12 +1382,21 @@ class Placement(_message.Message):
         max_replicas: _builtins.int = ...,
         platforms: _abc.Iterable[Global___Platform] | None = ...,
         sticky_volumes: _builtins.bool = ...,
+        pin_volumes: _builtins.bool | None = ...,
+        sticky_wait_ns: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_sticky_wait_ns", b"_sticky_wait_ns", "pin_volumes", b"pin_volumes", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "max_replicas", b"max_replicas", "platforms", b"platforms", "preferences", b"preferences", "sticky_volumes", b"sticky_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_sticky_wait_ns", b"_sticky_wait_ns", "constraints", b"constraints", "max_replicas", b"max_replicas", "pin_volumes", b"pin_volumes", "platforms", b"platforms", "preferences", b"preferences", "sticky_volumes", b"sticky_volumes", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__pin_volumes: _TypeAlias = _typing.Literal["pin_volumes"]  # noqa: Y015
+    _WhichOneofArgType__pin_volumes: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes"]  # noqa: Y015
+    _WhichOneofReturnType__sticky_wait_ns: _TypeAlias = _typing.Literal["sticky_wait_ns"]  # noqa: Y015
+    _WhichOneofArgType__sticky_wait_ns: _TypeAlias = _typing.Literal["_sticky_wait_ns", b"_sticky_wait_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pin_volumes) -> _WhichOneofReturnType__pin_volumes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sticky_wait_ns) -> _WhichOneofReturnType__sticky_wait_ns | None: ...
 
 Global___Placement: _TypeAlias = Placement  # noqa: Y015
 
@@ -2095,19 +2112,23 @@ class OrchestrationConfig(_message.Message):
 
     TASK_HISTORY_RETENTION_LIMIT_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
+    PIN_VOLUMES_FIELD_NUMBER: _builtins.int
     task_history_retention_limit: _builtins.int
     """Old tasks kept per slot; absent: 5."""
     rebalance: _builtins.bool
     """Tasks are moved, one after the other, when nodes have come to differ in how many they have."""
+    pin_volumes: _builtins.bool
+    """The default of Placement.pin_volumes."""
     def __init__(
         self,
         *,
         task_history_retention_limit: _builtins.int | None = ...,
         rebalance: _builtins.bool = ...,
+        pin_volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history_retention_limit", b"_task_history_retention_limit", "task_history_retention_limit", b"task_history_retention_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history_retention_limit", b"_task_history_retention_limit", "rebalance", b"rebalance", "task_history_retention_limit", b"task_history_retention_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history_retention_limit", b"_task_history_retention_limit", "pin_volumes", b"pin_volumes", "rebalance", b"rebalance", "task_history_retention_limit", b"task_history_retention_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__task_history_retention_limit: _TypeAlias = _typing.Literal["task_history_retention_limit"]  # noqa: Y015
     _WhichOneofArgType__task_history_retention_limit: _TypeAlias = _typing.Literal["_task_history_retention_limit", b"_task_history_retention_limit"]  # noqa: Y015

@@ -9,6 +9,8 @@ const DAY = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const NOUNS = { node: "nodes", service: "services", network: "networks", secret: "files", config: "files" };
 const DONE = { create: "created", remove: "removed", update: "changed" };
 
+const VOLUME = { claim: "pinned to", release: "released from", abandon: "left behind on" };
+
 const ROLLOUT = {
   updating: "update begun",
   paused: "update paused",
@@ -44,6 +46,7 @@ export function said({ type, action, facts }) {
     if (action !== "die") return [name, `task ${action}`, "off"];
     return facts.error ? [name, `task failed, ${facts.error.replace(/^task: /, "")}`, "bad"] : [name, "task ended", "off"];
   }
+  if (type === "volume") return [facts.name, `${VOLUME[action]} ${facts.node}`, action === "abandon" ? "bad" : "ok"];
   const changes = Object.keys(facts)
     .filter((key) => key.endsWith(".new"))
     .map((key) => change(key.slice(0, -4), facts[key.replace(/new$/, "old")], facts[key]))
@@ -68,7 +71,7 @@ function grouped(events, most) {
 
 function Event({ of: { event: of, name, text, is, times } }) {
   const noun = of.type === "container" ? "service" : of.type;
-  const at = noun === "secret" || noun === "config" ? "/files" : href(NOUNS[noun] ?? "services", noun === "node" ? of.id : name);
+  const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? "/nodes" : href(NOUNS[noun] ?? "services", noun === "node" ? of.id : name);
   return html`<li><time>${clock(of.at)}</time><${State} is=${is}><span class="sr">${is === "bad" ? "Failure: " : ""}</span><//>
     <span><span class="quiet">${noun}</span> <a href=${at}>${name}</a>: ${text}${times > 1 && html` <span class="quiet">${times} times</span>`}</span></li>`;
 }

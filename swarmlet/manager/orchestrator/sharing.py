@@ -7,9 +7,8 @@ by the scheduler and the orchestrators; host ports and reservations concern the 
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.volumes import LOCAL_DRIVERS
 from swarmlet.store.tables import volumes_of
-
-LOCAL_DRIVERS = ("", "local")
 
 
 def is_exclusive(task: pb.Task) -> bool:

@@ -25,7 +25,7 @@ _STANDINGS = {
 _ARCHITECTURE_SYNONYMS = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-NOT_YET, NO_NETWORK, NO_NODES = "not_yet", "network", "no_nodes"
+NOT_YET, NO_NETWORK, NO_NODES, VOLUME = "not_yet", "network", "no_nodes", "volume"
 
 Check = Callable[[NodeAccount], Collection[str]]
 """What a node lacks for one task, as the task's message names it; nothing if it can run the task."""
@@ -193,7 +193,7 @@ FILTERS = (
     Filter("host_port", "host-mode port already in use on {}", _host_ports),
     Filter("max_replicas", "max replicas per node limit exceed on {}", _max_replicas),
 )
-REASONS = (NOT_YET, NO_NETWORK, NO_NODES, *(each.reason for each in FILTERS))
+REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, *(each.reason for each in FILTERS))
 
 
 def reason_of(task: pb.Task) -> str:
@@ -220,6 +220,15 @@ class Pipeline:
                 self._lacking[reason].update(lacking)
                 return False
         return True
+
+    def obstacle(self, account: NodeAccount) -> str:
+        """Why this node cannot run the task; empty if it can."""
+        for reason, check in self._checks:
+            if lacking := ", ".join(check(account)):
+                (by,) = (each for each in FILTERS if each.reason == reason)
+                is_away = by.check_for is _ready
+                return f"the node is {lacking}" if is_away else f"{by.message.format('that node')}: {lacking}"
+        return ""
 
     def explain(self) -> tuple[str, str]:
         """Why no node was found, as text and as one of REASONS; begins with what excluded most nodes."""

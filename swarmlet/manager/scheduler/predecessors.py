@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_to_run, is_wanted_up
-from swarmlet.manager.orchestrator.sharing import LOCAL_DRIVERS, exclude_each_other, is_exclusive
+from swarmlet.api.volumes import local_mounts
+from swarmlet.manager.orchestrator.sharing import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.tasks import age_order
 from swarmlet.store.tables import Tables, slot_key
 
@@ -52,19 +53,9 @@ def home_of(view: Tables, task: pb.Task) -> str:
 
     For services that want their tasks to go back there.
     """
-    if not task.slot or not task.spec.placement.sticky_volumes or not _has_local_volume(task):
+    if not task.slot or not task.spec.placement.sticky_volumes or not local_mounts(task.spec):
         return ""
     before = [t for t in view.tasks.find("slot", slot_key(task)) if t.id != task.id and t.node_id]
     # A task that never ran has left nothing in the volumes.
     last = max(before, key=lambda t: (t.HasField("running_since"), age_order(t)), default=None)
     return last.node_id if last is not None else ""
-
-
-def _has_local_volume(task: pb.Task) -> bool:
-    """A named one: anonymous volumes are the task's alone, and those of other drivers are on every node."""
-    return any(
-        mount.type == pb.MOUNT_TYPE_VOLUME
-        and mount.source
-        and mount.volume_options.driver_config.name in LOCAL_DRIVERS
-        for mount in task.spec.container_spec.mounts
-    )

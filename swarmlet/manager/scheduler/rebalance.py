@@ -26,6 +26,7 @@ from swarmlet.manager.scheduler.ledger import Ledger
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import claimed_keys
 from swarmlet.store.watch import Change
 
 ALL = "all"
@@ -87,7 +88,9 @@ class Rebalancer:
         self, view: Tables, service: pb.Service, tasks: list[pb.Task], now: datetime
     ) -> Iterator[Edit | None]:
         yield from self._ledger.refresh(view)
-        task = yield from self._misplaced(service, tasks, now)
+        # Its volume would stay behind.
+        stays = any(task.spec.placement.sticky_volumes or claimed_keys(view, task) for task in tasks)
+        task = None if stays else (yield from self._misplaced(service, tasks, now))
         if task is not None:
             yield _move(task, now)
         else:
@@ -97,9 +100,6 @@ class Rebalancer:
         self, service: pb.Service, tasks: list[pb.Task], now: datetime
     ) -> Generator[None, None, pb.Task | None]:
         """The task that should move to another node, if there is one."""
-        if any(task.spec.placement.sticky_volumes for task in tasks):
-            # Its volume would stay behind.
-            return None
         accounts = self._ledger.accounts
         tasks = [task for task in tasks if task.node_id in accounts]
         if not tasks:

@@ -8,12 +8,18 @@ The cost of a pass depends on the tasks that wait and the nodes, not on the task
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from datetime import datetime
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import STICKY_WAIT_NS
+from swarmlet.api.quantities import format_duration
 from swarmlet.api.taskstate import is_occupying, is_wanted_up
+from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
+from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.filters import Pipeline
+from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
 from swarmlet.manager.scheduler.ledger import Booking, Ledger, NodeAccount
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
@@ -22,8 +28,10 @@ from swarmlet.manager.scheduler.predecessors import (
     replaced_on_nodes,
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import claimed_keys, placement_of
 from swarmlet.store.watch import Change
 
 KEY = "schedule"
@@ -39,8 +47,13 @@ class Scheduler:
 
     def keys(self, change: Change) -> Iterable[Key]:
         value = change.current
-        if isinstance(value, pb.Node):
+        if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
+        if isinstance(value, pb.Cluster):
+            return [KEY] if change.differs(lambda cluster: cluster.spec.orchestration.pin_volumes) else []
+        if isinstance(value, pb.Service):
+            # Waiting tasks follow the placement that the service has now.
+            return [KEY] if local_mounts(value.spec.task_template) else []
         if isinstance(value, pb.Task):
             is_waiting = change.new is not None and value.status.state == pb.TASK_STATE_PENDING
             return [KEY] if is_waiting or _left_its_node(change) else []
@@ -50,16 +63,40 @@ class Scheduler:
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+        plan = Plan()
         waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_wanted_up(t)]
-        return Plan(gradual=self._place_all(view, waiting, now)) if waiting else Plan()
+        if waiting:
+            plan.gradual = _place_all(_Pass(view, self._ledger, Bindings(view), plan, now), waiting)
+        return plan
 
-    def _place_all(self, view: Tables, waiting: list[pb.Task], now: datetime) -> Iterator[Edit | None]:
-        """Changes to the nodes between two steps only make room, or are noticed by the edits."""
-        yield from self._ledger.refresh(view)
-        for group in _alike(waiting):
-            others = yield from _send_home(view, group, self._ledger, now)
-            yield from _place(view, others, self._ledger, now)
-            yield None
+
+@dataclass(frozen=True)
+class _Pass:
+    view: Tables
+    ledger: Ledger
+    bindings: Bindings
+    plan: Plan
+    now: datetime
+
+    def waits(self, task: pb.Task, duration: timedelta) -> bool:
+        """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
+        until = time_of(task.created_at) + duration
+        if is_over(until, duration, self.now):
+            return False
+        self.plan.look_again_at(until)
+        return True
+
+
+def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
+    """Changes to the nodes between two steps only make room, or are noticed by the edits."""
+    yield from p.ledger.refresh(p.view)
+    for group in _alike(waiting):
+        others = []
+        for task in group:
+            if not (yield from _send_home(p, task)):
+                others.append(task)
+        yield from _place(p, others)
+        yield None
 
 
 def _left_its_node(change: Change) -> bool:
@@ -80,22 +117,42 @@ def _alike(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     return [sorted(tasks, key=lambda t: (t.slot, t.id)) for _, tasks in in_order]
 
 
-def _send_home(
-    view: Tables, group: list[pb.Task], ledger: Ledger, now: datetime
-) -> Generator[Edit, None, list[pb.Task]]:
-    """Places the tasks whose volumes are on a node that can run them. Returns the others."""
-    others = []
-    for task in group:
-        home = ledger.accounts.get(home_of(view, task))
-        if home is None:
-            others.append(task)
-        elif Pipeline(task).passes(home):
-            yield _book(view, ledger, home.give(task), now)
-        elif booking := _in_place(view, task, ledger, home.node.id):
-            yield _book(view, ledger, booking, now)
-        elif not _will_have_room(view, task, home):
-            others.append(task)
-    return others
+def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
+    """Places the task on the node with its volumes, or lets it wait for them; False if any node will do."""
+    if not task.spec.container_spec.mounts:
+        return False
+    binding = p.bindings.of(task)
+    yield None
+    if binding.is_new and p.waits(task, INVENTORY_DELAY):
+        return True
+    if binding.problem:
+        yield from _say(p, task, (binding.problem, VOLUME))
+        return True
+    sticky_id = "" if binding.keys else home_of(p.view, task)
+    home = p.ledger.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
+    obstacle = "the node was removed"
+    if home is not None:
+        obstacle = Pipeline(task).obstacle(home)
+        if booking := _in_place(p.view, task, p.ledger, home.node.id) if obstacle else home.give(task):
+            yield _book(p, booking, binding)
+            return True
+        if _will_have_room(p.view, task, home):
+            return True
+    if binding.node_id:
+        yield from _say(p, task, (f"{binding.waiting} ({obstacle})", VOLUME))
+        return True
+    if home is None or not sticky_id or home.is_ready:
+        return False
+    placement = placement_of(p.view, task)
+    wait_ns = placement.sticky_wait_ns if placement.HasField("sticky_wait_ns") else STICKY_WAIT_NS
+    if not p.waits(task, nanoseconds(wait_ns)):
+        return False
+    waiting = (
+        f"waits for {p.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "
+        f"({obstacle}); after {format_duration(wait_ns)} it starts elsewhere without its data"
+    )
+    yield from _say(p, task, (waiting, VOLUME))
+    return True
 
 
 def _will_have_room(view: Tables, task: pb.Task, home: NodeAccount) -> bool:
@@ -121,38 +178,61 @@ def _in_place(view: Tables, task: pb.Task, ledger: Ledger, node_id: str = "") ->
         return account.give(task, takes_place_of=old.id) if Pipeline(task).passes(account) else None
 
 
-def _place(view: Tables, group: list[pb.Task], ledger: Ledger, now: datetime) -> Iterator[Edit | None]:
+def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     if not group:
         return
-    accounts = ledger.accounts
+    accounts = p.ledger.accounts
     preassigned = group[0].node_id
     if preassigned and preassigned not in accounts:
         # The orchestrator stops it when it learns that the node is gone.
         return
-    candidates = [accounts[preassigned]] if preassigned else list(accounts.values())
+    taken = {node_id for key in p.bindings.of(group[0]).keys for node_id in p.bindings.taken_nodes(key)}
+    candidates = (
+        [accounts[preassigned]] if preassigned else [a for i, a in accounts.items() if i not in taken]
+    )
     pipeline = Pipeline(group[0])
-    replaced = replaced_on_nodes(view, group)
+    replaced = replaced_on_nodes(p.view, group)
     tree = Branch(group[0], candidates, spread_labels(group[0]), replaced)
-    yield from tree.grow(pipeline, now)
+    yield from tree.grow(pipeline, p.now)
     for task in group:
-        booking = tree.take(task, pipeline) or _in_place(view, task, ledger)
+        binding = p.bindings.of(task)
+        if binding.node_id or binding.problem:
+            # A task before it has just claimed the volume, which has the waiting tasks planned again.
+            continue
+        booking = tree.take(task, pipeline) or _in_place(p.view, task, p.ledger)
         if booking is not None:
-            yield _book(view, ledger, booking, now)
+            yield _book(p, booking, binding)
+        elif taken and not candidates:
+            yield from _say(p, task, ("no suitable node (each has the volume of another replica)", VOLUME))
         else:
-            why = pipeline.explain()
-            if (task.status.err, task.status.pending_reason) != why:
-                yield _explain(task, why, now)
+            yield from _say(p, task, pipeline.explain())
 
 
-def _book(view: Tables, ledger: Ledger, booking: Booking, now: datetime) -> Edit:
+def _say(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterator[Edit]:
+    if (task.status.err, task.status.pending_reason) != why:
+        yield _explain(task, why, p.now)
+
+
+def _book(p: _Pass, booking: Booking, binding: Binding) -> Edit:
     """Notes the booking in the ledger, and returns the edit that assigns the task."""
-    ledger.booked.append(booking)
-    stops_first = booking.takes_place_of or has_to_stop_first(view, booking.task, booking.account.node.id)
-    return _assign(booking, stops_first, now)
+    node_id = booking.account.node.id
+    p.ledger.booked.append(booking)
+    p.bindings.plan(binding, node_id)
+    stops_first = booking.takes_place_of or has_to_stop_first(p.view, booking.task, node_id)
+    home_id = "" if binding.keys else home_of(p.view, booking.task)
+    left_on = p.view.hostname(home_id) if home_id not in ("", node_id) else ""
+    return _assign(booking, stops_first, binding.keys, left_on, p.now)
 
 
 @edit
-def _assign(tx: Transaction, booking: Booking, takes_place_of: str, now: datetime) -> None:
+def _assign(
+    tx: Transaction,
+    booking: Booking,
+    takes_place_of: str,
+    volumes: list[VolumeKey],
+    left_volumes_on: str,
+    now: datetime,
+) -> None:
     node = booking.account.node
     task = tx.get(pb.Task, booking.task.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING or not is_wanted_up(task):
@@ -161,8 +241,12 @@ def _assign(tx: Transaction, booking: Booking, takes_place_of: str, now: datetim
     if present is None or present.version != node.version:
         # The node may not fit any more. Its change has the waiting tasks planned again.
         return
+    # A claim that was made since the plan counts too.
+    if not claim_all(tx, sorted({*volumes, *claimed_keys(tx.view, task)}), node):
+        return
     with tx.edit(task) as changed:
         changed.node_id = node.id
+        changed.left_volumes_on = left_volumes_on
         changed.takes_place_of = takes_place_of
         changed.assigned_generic_resources.extend(booking.generic)
         changed.status.state = pb.TASK_STATE_ASSIGNED

@@ -69,22 +69,43 @@ def test_a_task_without_a_volume_to_go_back_to_goes_where_most_room_is(service: 
         assert homes(cluster) != before
 
 
-def test_it_goes_elsewhere_while_its_node_cannot_run_it_and_stays_there() -> None:
+def test_it_goes_elsewhere_if_its_node_stays_away_for_five_minutes_and_stays_there() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_database()) as cluster:
         cluster.run(1)
         home = cluster.view.nodes.get(homes(cluster)[1])
 
         cluster.set_node(home, availability=pb.NODE_AVAILABILITY_DRAIN)
-        cluster.run(5)
+        cluster.run(295)
+        assert cluster.wanted("db")[0].status.err == (
+            f"waits for {home.description.hostname}, which has its volume data (the node is drained); "
+            "after 5m0s it starts elsewhere without its data"
+        )
+        cluster.run(10)
         (elsewhere,) = {node.id for node in nodes} - {home.id}
         assert homes(cluster) == {1: elsewhere}
+        assert cluster.running("db")[0].left_volumes_on == home.description.hostname
 
         cluster.set_node(home, availability=pb.NODE_AVAILABILITY_ACTIVE)
         fill(cluster, elsewhere)
         cluster.report(cluster.running("db")[0], pb.TASK_STATE_FAILED)
         cluster.run(10)
         assert homes(cluster) == {1: elsewhere}
+
+
+def test_it_outlasts_a_reboot_of_its_node() -> None:
+    with Cluster(a_node("a"), a_node("b"), a_database()) as cluster:
+        cluster.run(1)
+        before = homes(cluster)
+        home = cluster.view.nodes.get(before[1])
+
+        cluster.set_node(home, state=pb.NODE_STATE_DOWN)
+        cluster.run(120)
+        cluster.set_node(home, state=pb.NODE_STATE_READY)
+        cluster.run(5)
+
+        assert homes(cluster) == before
+        assert not cluster.running("db")[0].left_volumes_on
 
 
 def test_a_full_node_is_no_home() -> None:

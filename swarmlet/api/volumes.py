@@ -1,0 +1,78 @@
+"""Which of a task's volumes exist on one node only, and their names. Pure."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.ids import id_from
+
+LOCAL_DRIVERS = ("", "local")
+SHARED = 1
+"""The replica whose claim also counts for all tasks that do not need a volume of their own."""
+NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
+
+_NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
+_OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
+
+
+class VolumeKey(NamedTuple):
+    """What is claimed: a volume, or one replica's own volume of that name."""
+
+    name: str
+    replica: int = SHARED
+
+    @property
+    def claim_id(self) -> str:
+        return id_from("volume-claim", self.name, str(self.replica))
+
+
+def is_local(driver: pb.Driver) -> bool:
+    """Whether the data is on the node's own disk; the local driver mounts network shares too."""
+    options = driver.options
+    is_remote = "addr=" in options.get("o", "") or _NOT_ON_A_DISK.fullmatch(options.get("type", ""))
+    return driver.name in LOCAL_DRIVERS and not is_remote
+
+
+def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
+    """The mounts of named local volumes that a task's replacement would look for too."""
+    return [
+        mount
+        for mount in spec.container_spec.mounts
+        if mount.type == pb.MOUNT_TYPE_VOLUME
+        and mount.source
+        and is_local(mount.volume_options.driver_config)
+        and not ("{{" in mount.source and _OF_ONE_TASK.search(mount.source))
+    ]
+
+
+def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
+    """The task's local volumes, under the placement that its service has now.
+
+    Replicas that may not share a node cannot share a volume: each has its own, under the same name.
+    """
+    is_apart = placement.max_replicas == 1 and task.slot > 0 and not task.HasField("job_iteration")
+    keys: dict[VolumeKey, None] = {}
+    for mount in local_mounts(task.spec):
+        replica = task.slot if is_apart and ".Task.Slot" not in mount.source else SHARED
+        # The node rejects a task whose template fails.
+        with suppress(InvalidArgument):
+            keys[VolumeKey(_expanded(mount.source, task), replica)] = None
+    return list(keys)
+
+
+def volume_names(task: pb.Task) -> list[str]:
+    if not task.spec.container_spec.mounts:
+        return []
+    return [key.name for key in volume_keys(task, task.spec.placement)]
+
+
+def _expanded(source: str, task: pb.Task) -> str:
+    if "{{" not in source:
+        return source
+    from swarmlet.api.tasktemplates import context_for, expand
+
+    return expand(source, context_for(task, "", pb.Platform()), "mount source")

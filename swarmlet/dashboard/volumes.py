@@ -1,0 +1,69 @@
+"""Problems of local volumes: data that a task has left behind, or may be about to. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+
+from swarmlet.dashboard.problems import CRITICAL, WARNING, Problem
+from swarmlet.dashboard.rows import Row
+
+
+def volume_problems(
+    services: Iterable[Row],
+    tasks_of: Mapping[str, Mapping[str, Row]],
+    nodes: Mapping[str, Row],
+    claims: Iterable[Row],
+) -> Iterator[Problem]:
+    """At most one for each service. A claim settles which copy of a volume counts."""
+    at_risk = [service for service in services if service["volumes"]]
+    if not at_risk:
+        return
+    claimed = {claim["name"] for claim in claims if not claim["released"]}
+    holders: defaultdict[str, list[str]] = defaultdict(list)
+    for node in nodes.values():
+        for name in node["volumes"]:
+            holders[name].append(node["name"])
+    for service in at_risk:
+        tasks = tasks_of.get(service["id"], {}).values()
+        for found in _problems(service, tasks, nodes, holders, claimed):
+            yield found
+            break
+
+
+def _problems(
+    service: Row,
+    tasks: Iterable[Row],
+    nodes: Mapping[str, Row],
+    holders: Mapping[str, list[str]],
+    claimed: set[str],
+) -> Iterator[Problem]:
+    def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
+        advice = (
+            f'Choose the copy to keep with "swarmlet volume claim {volume} NODE", '
+            f'then run "swarmlet service restart {service["name"]}".'
+        )
+        if service["replicas"] != 1:
+            advice = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
+        return Problem(severity, "volume", service["id"], title, reason, since, advice)
+
+    for task in tasks:
+        left = [name for name in task.get("leftVolumes", ()) if name not in claimed]
+        if left and any(task["leftOn"] in holders.get(name, ()) for name in left):
+            now_on = nodes.get(task["node"], {}).get("name", "another node")
+            reason = (
+                f"Volume {', '.join(left)} stayed on {task['leftOn']}, which could not run the task. "
+                f"It started on {now_on}, with another volume of that name."
+            )
+            yield problem(
+                CRITICAL, f"{service['name']} has left its data behind", reason, left[0], task["created"]
+            )
+    if service["mode"] == "replicated" and service["replicas"] == 1:
+        for name in service["volumes"]:
+            if name not in claimed and len(holders.get(name, ())) > 1:
+                title = f"Volume {name} of {service['name']} is on {len(holders[name])} nodes"
+                reason = (
+                    f"Each has its own data: {', '.join(sorted(holders[name])[:10])}. "
+                    "The task sees that of the node where it happens to start."
+                )
+                yield problem(WARNING, title, reason, name)

@@ -1,0 +1,175 @@
+"""The node that a task's volumes bind it to: where they are claimed, or else where they already exist.
+
+If that is not certain, the task waits and says why: on an empty volume it would answer with wrong data.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cached_property
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.volumes import SHARED, VolumeKey
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.volumes import (
+    CLAIMS_MAX,
+    claim_of,
+    claimable_keys,
+    is_pinned,
+    is_serving,
+    placement_of,
+    users_of,
+    write_claim,
+)
+
+INVENTORY_DELAY = timedelta(seconds=1)
+"""How long a task waits before it claims: a node may be about to report a volume that was just made."""
+_NAMES_MAX = 5
+
+
+@dataclass
+class Binding:
+    keys: list[VolumeKey] = field(default_factory=list)
+    """The claims that the task makes or follows."""
+    is_new: bool = False
+    """Whether one of them does not exist yet."""
+    node_id: str = ""
+    """The only node for the task; empty if it may go to any."""
+    waiting: str = ""
+    """What the task says while that node cannot run it."""
+    preferred_id: str = ""
+    """The node of a claim that was released."""
+    problem: str = ""
+    """Why the task can go to no node."""
+
+
+class _Undecided(Exception):
+    pass
+
+
+class Bindings:
+    """Made for one pass of the scheduler, whose own claims are not in the store yet."""
+
+    def __init__(self, view: Tables) -> None:
+        self._view = view
+        self._planned: dict[str, dict[int, str]] = {}
+        """Node ids by volume name and replica."""
+        self._located: dict[tuple[VolumeKey, str], str | _Undecided] = {}
+
+    def of(self, task: pb.Task) -> Binding:
+        binding = Binding()
+        for key in claimable_keys(self._view, task):
+            claim = claim_of(self._view, key)
+            if claim is None and not is_pinned(self._view, placement_of(self._view, task)):
+                continue
+            binding.keys.append(key)
+            try:
+                self._bind(binding, key, claim, task)
+            except _Undecided as error:
+                return Binding(problem=str(error))
+        return binding
+
+    def plan(self, binding: Binding, node_id: str) -> None:
+        for key in binding.keys:
+            self._planned.setdefault(key.name, {})[key.replica] = node_id
+
+    def taken_nodes(self, key: VolumeKey) -> set[str]:
+        """The nodes where the volume of this name is another replica's."""
+        stored = (claim.spec for claim in self._view.volume_claims.find("name", key.name))
+        nodes = {spec.replica: spec.node_id for spec in stored if not spec.released}
+        nodes.update(self._planned.get(key.name, {}))
+        return {node_id for replica, node_id in nodes.items() if replica != key.replica}
+
+    def _bind(self, binding: Binding, key: VolumeKey, claim: pb.VolumeClaim | None, task: pb.Task) -> None:
+        if claim is not None:
+            node_id, hostname = claim.spec.node_id, claim.spec.hostname
+        else:
+            binding.is_new = True
+            released = self._view.volume_claims.get(key.claim_id)
+            released_id = released.spec.node_id if released is not None else ""
+            if released_id not in self.taken_nodes(key):
+                binding.preferred_id = binding.preferred_id or released_id
+            node_id = self._planned.get(key.name, {}).get(key.replica) or self._find(key, task, released_id)
+            hostname = self._view.hostname(node_id)
+        if not node_id or node_id == binding.node_id:
+            return
+        if binding.node_id:
+            raise _Undecided(
+                f"{binding.waiting}, but its volume {key.name} is on {hostname}: "
+                'bring them together with "swarmlet volume move"'
+            )
+        binding.node_id, binding.waiting = node_id, f"waits for {hostname}, which has its volume {key.name}"
+
+    def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
+        """`_locate`, once for all tasks of a service that share the volume."""
+        if (key, task.service_id) not in self._located:
+            try:
+                self._located[key, task.service_id] = self._locate(key, task, released_id)
+            except _Undecided as error:
+                self._located[key, task.service_id] = error
+        found = self._located[key, task.service_id]
+        if isinstance(found, _Undecided):
+            raise _Undecided(str(found))
+        return found
+
+    def _locate(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
+        """The node that has an unclaimed volume; empty if none has it."""
+        view = self._view
+        if len(view.volume_claims) >= CLAIMS_MAX:
+            raise _Undecided(f"cannot claim its volume {key.name}: there are {CLAIMS_MAX} claims already")
+        users = [user for user in users_of(view, key) if is_occupying(user)]
+        serving = {user.node_id for user in users if is_serving(view, user)}
+        if len(serving) == 1:
+            return serving.pop()
+        ids = {node.id for node in view.nodes.find("volume", key.name)} | {user.node_id for user in users}
+        ids -= {released_id, *self.taken_nodes(key)}
+        holders = [node for node_id in ids if (node := view.nodes.get(node_id)) is not None]
+        # After a restore, a host is there twice.
+        up = {node.description.hostname for node in holders if node.status.state == pb.NODE_STATE_READY}
+        holders = [
+            node
+            for node in holders
+            if node.status.state == pb.NODE_STATE_READY or node.description.hostname not in up
+        ]
+        constraints = task.spec.placement.constraints
+        holders = [node for node in holders if node_matches(constraints, node)] or holders
+        replica = "" if key.replica == SHARED else f"--replica {key.replica} "
+        choose = f'choose its node with "swarmlet volume claim {replica}{key.name} NODE"'
+        if len(holders) > 1:
+            raise _Undecided(f"its volume {key.name} is on {_hostnames(holders)}: {choose}")
+        unknown = [node for node in self._unknown if node_matches(constraints, node)]
+        if unknown and not holders and not released_id:
+            raise _Undecided(
+                f"its volume {key.name} may be on {_hostnames(unknown)}, whose volumes are not all known "
+                f"(an older version, or too many): {choose}"
+            )
+        return holders[0].id if holders else ""
+
+    @cached_property
+    def _unknown(self) -> list[pb.Node]:
+        return [
+            node
+            for node in self._view.nodes
+            if node.description.engine.runtime == "docker" and not node.description.volumes.is_complete
+        ]
+
+
+def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
+    """Claims the volumes for the node; False, with nothing written, if one is claimed for another by now."""
+    claims = (tx.get(pb.VolumeClaim, key.claim_id) for key in keys)
+    if any(c is not None and not c.spec.released and c.spec.node_id != node.id for c in claims):
+        return False
+    for key in keys:
+        write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
+    return True
+
+
+def _hostnames(nodes: list[pb.Node]) -> str:
+    names = sorted(node.description.hostname or node.id for node in nodes)
+    if len(names) > _NAMES_MAX:
+        names[_NAMES_MAX:] = [f"{len(names) - _NAMES_MAX} more"]
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

@@ -1,0 +1,122 @@
+"""Keeps volume claims true. The scheduler makes a claim when it assigns the volume's first task.
+
+This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
+again under a new id, and removes claims that protect no data.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
+from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.volumes import (
+    CLAIMS_MAX,
+    claim_of,
+    claimable_keys,
+    is_pinned,
+    is_serving,
+    placement_of,
+    write_claim,
+)
+from swarmlet.store.watch import Change
+
+
+class VolumeClaims:
+    """A key is a volume's name, or a pair that stands for several: a kind and the id of such an object."""
+
+    name = "volume-claims"
+
+    def keys(self, change: Change) -> Iterable[Key]:
+        match value := change.current:
+            case pb.VolumeClaim():
+                return [value.spec.name]
+            case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
+                return volume_names(value)
+            case pb.Service() if local_mounts(value.spec.task_template):
+                return [("service", value.id)]
+            case pb.Node() if change.differs(lambda node: (node.status.state, node.description.volumes)):
+                return [("node", value.id), *value.description.volumes.names]
+            case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
+                return [("cluster", value.id)]
+            case _:
+                return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume")]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+        if view.feature_level < VOLUME_CLAIMS_LEVEL:
+            return Plan()
+        match key:
+            case str(name):
+                claims = view.volume_claims.find("name", name)
+                return Plan([*filter(None, (_upkeep(view, c) for c in claims)), *_adoptions(view, name)])
+            case ("service", service_id):
+                tasks = view.tasks.find("service", service_id)
+                return Plan(others=[name for task in tasks for name in volume_names(task)])
+            case ("node", node_id):
+                return Plan(others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)])
+            case _:
+                return Plan(others=list(self.all_keys(view)))
+
+
+def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
+    """Claims a pinned volume where it is in use, if that is on one node."""
+    nodes: defaultdict[VolumeKey, set[str]] = defaultdict(set)
+    pinned: set[VolumeKey] = set()
+    for task in view.tasks.find("local_volume", name):
+        for key in claimable_keys(view, task) if is_serving(view, task) else ():
+            nodes[key].add(task.node_id)
+            if key.name == name and is_pinned(view, placement_of(view, task)):
+                pinned.add(key)
+    for key in sorted(pinned):
+        if len(nodes[key]) == 1 and claim_of(view, key) is None and len(view.volume_claims) < CLAIMS_MAX:
+            yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
+
+
+def _upkeep(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
+    spec, node = claim.spec, view.nodes.get(claim.spec.node_id)
+    key = VolumeKey(spec.name, spec.replica)
+    is_there = node is not None and spec.name in node.description.volumes.names
+    is_absent = not is_there and (node is None or node.description.volumes.is_complete)
+    if spec.released:
+        # It only marks a copy that is not to be used.
+        return _remove(claim) if is_absent else None
+    if node is None or node.status.state != pb.NODE_STATE_READY:
+        namesakes = [
+            other
+            for other in view.nodes.find("hostname", spec.hostname)
+            if other.status.state == pb.NODE_STATE_READY
+            and spec.name in other.description.volumes.names
+            # A machine that has had the same name all along is another one.
+            and other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()
+        ]
+        return _claim(key, claim, namesakes[0].id) if len(namesakes) == 1 else None
+    if claim.has_data:
+        return None
+    users = [task for task in view.tasks.find("local_volume", spec.name) if task.node_id == node.id]
+    if is_there or any(task.HasField("running_since") for task in users):
+        return _claim(key, claim, node.id)
+    # No task got as far as making the volume.
+    return _remove(claim) if is_absent and not any(map(is_occupying, users)) else None
+
+
+@edit
+def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id: str) -> None:
+    node = tx.get(pb.Node, node_id)
+    if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
+        write_claim(tx, key, node, has_data=True)
+
+
+@edit
+def _remove(tx: Transaction, seen: pb.VolumeClaim) -> None:
+    if tx.get(pb.VolumeClaim, seen.id) == seen:
+        tx.delete(pb.VolumeClaim, seen.id)

@@ -1,0 +1,75 @@
+"""Questions about volume claims, for both control and the leader's controllers."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.taskstate import is_running
+from swarmlet.api.volumes import VolumeKey, volume_keys
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+
+CLAIMS_MAX = 10_000
+
+
+def is_pinned(view: Tables, placement: pb.Placement) -> bool:
+    """Whether tasks with this placement claim their volumes."""
+    cluster = view.cluster()
+    if cluster is None or cluster.feature_level < VOLUME_CLAIMS_LEVEL:
+        return False
+    is_set = placement.HasField("pin_volumes")
+    return placement.pin_volumes if is_set else cluster.spec.orchestration.pin_volumes
+
+
+def ignores_claims(placement: pb.Placement) -> bool:
+    """All other services follow the claims that exist, even if they make none."""
+    return placement.HasField("pin_volumes") and not placement.pin_volumes
+
+
+def placement_of(view: Tables, task: pb.Task) -> pb.Placement:
+    """The service's present placement: changing it does not replace the tasks."""
+    service = view.services.get(task.service_id)
+    return (task.spec if service is None else service.spec.task_template).placement
+
+
+def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
+    """The volumes whose claims decide where the task runs. Tasks of global services never change nodes."""
+    if not task.slot or not task.spec.container_spec.mounts:
+        return []
+    placement = placement_of(view, task)
+    return [] if ignores_claims(placement) else volume_keys(task, placement)
+
+
+def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:
+    """The claim, unless it was released."""
+    claim = view.volume_claims.get(key.claim_id)
+    return claim if claim is not None and not claim.spec.released else None
+
+
+def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
+    return [key for key in claimable_keys(view, task) if claim_of(view, key) is not None]
+
+
+def users_of(view: Tables, key: VolumeKey) -> list[pb.Task]:
+    """The tasks, also ended ones, that follow the claim of this volume."""
+    return [task for task in view.tasks.find("local_volume", key.name) if key in claimable_keys(view, task)]
+
+
+def is_serving(view: Tables, task: pb.Task) -> bool:
+    """Whether the task runs, and its node still says so."""
+    node = view.nodes.get(task.node_id)
+    return is_running(task) and node is not None and node.status.state == pb.NODE_STATE_READY
+
+
+def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool) -> None:
+    """Claims the volume for the node. Always writes, so that a concurrent change of the claim conflicts."""
+    spec = pb.VolumeClaimSpec(
+        name=key.name, replica=key.replica, node_id=node.id, hostname=tx.view.hostname(node.id)
+    )
+    claim = tx.get(pb.VolumeClaim, key.claim_id)
+    if claim is None:
+        tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data))
+        return
+    with tx.edit(claim) as changed:
+        changed.has_data = has_data or (claim.has_data and claim.spec == spec)
+        changed.spec.CopyFrom(spec)

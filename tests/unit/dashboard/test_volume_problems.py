@@ -1,0 +1,37 @@
+"""The overview does not say that all is well while a service may be on the wrong copy of its data."""
+
+import json
+
+from swarmlet.api import pb
+from swarmlet.dashboard.picture import NO_STANDING, Picture
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+
+CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
+
+
+def titles(*more, holders="ab", left_on=""):
+    nodes = [a_node(name, id=name) for name in "ab"]
+    for node in nodes:
+        node.description.volumes.names.extend(["data"] if node.id in holders else [])
+    service = a_service("db", replicas=1)
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+    task = a_task(service, node_id="b", state=pb.TASK_STATE_RUNNING)
+    task.left_volumes_on = left_on
+    picture = Picture({**NO_STANDING, "leader": "a"})
+    picture.apply(pb.WatchEvent(object=wrap(value)) for value in (*nodes, service, task, *more))
+    picture.changes(NOW.timestamp())
+    return [problem["title"] for problem in json.loads(f"{{{picture.snapshot()}}}")["problems"]]
+
+
+def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
+    assert titles(holders="b") == []
+    assert titles() == ["Volume data of db is on 2 nodes"]
+    assert titles(CLAIM) == []
+
+
+def test_task_that_left_its_sticky_volume_is_a_problem_while_the_old_data_is_there():
+    assert titles(left_on="a") == ["db has left its data behind"]
+    assert titles(left_on="a", holders="b") == []

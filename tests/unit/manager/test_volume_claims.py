@@ -1,0 +1,265 @@
+"""Pinned tasks run where their volumes are, or not at all."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.volumes import VolumeKey
+from swarmlet.store.volumes import write_claim
+from tests.builders import GIB, a_node, a_service
+from tests.unit.manager.harness import Cluster
+
+
+def a_host(name, *volumes, **fields):
+    node = a_node(name, **fields)
+    node.description.engine.runtime = "docker"
+    node.description.volumes.CopyFrom(pb.VolumeInventory(names=volumes, is_complete=True))
+    return node
+
+
+def a_user(name="db", *sources, pin=True, replicas=1, **placement):
+    service = a_service(name, replicas=replicas)
+    template = service.spec.task_template
+    template.placement.MergeFrom(pb.Placement(pin_volumes=pin, **placement))
+    for source in sources or ["data"]:
+        template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=source, target=f"/{source}")
+    return service
+
+
+def change(cluster, value, edit):
+    def write(tx):
+        with tx.edit(value) as changed:
+            edit(changed)
+
+    cluster.commit(write)
+
+
+@pytest.fixture(params=[None, 1, 2])
+def cluster(request):
+    """Controllers take turns in another order for each seed."""
+    with Cluster(a_host("a"), a_host("b"), a_host("c"), seed=request.param) as cluster:
+        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", VOLUME_CLAIMS_LEVEL))
+        yield cluster
+
+
+def node(cluster, name):
+    return cluster.view.nodes.find("hostname", name)[-1]
+
+
+def has(cluster, name, *volumes):
+    change(cluster, node(cluster, name), lambda n: n.description.volumes.names.extend(volumes))
+
+
+def places(cluster, name="db"):
+    return [cluster.view.hostname(task.node_id) for task in cluster.running(name)]
+
+
+def claims(cluster):
+    specs = (claim.spec for claim in cluster.view.volume_claims)
+    return {(spec.name, spec.replica): spec.hostname for spec in specs if not spec.released}
+
+
+def why(cluster, name="db"):
+    (error,) = {task.status.err for task in cluster.wanted(name) if not task.node_id}
+    return error
+
+
+def start(cluster, *services):
+    for service in services:
+        cluster.add(service)
+    cluster.run(5)
+
+
+@pytest.mark.parametrize(
+    ("away", "word"),
+    [({"state": pb.NODE_STATE_DOWN}, "down"), ({"availability": pb.NODE_AVAILABILITY_DRAIN}, "drained")],
+)
+def test_task_waits_for_its_node_however_long(cluster, away, word):
+    start(cluster, a_user())
+    (home,) = places(cluster)
+
+    cluster.set_node(node(cluster, home), **away)
+    cluster.run(60)
+    cluster.change_leader()
+    cluster.run(3 * 24 * 3600)
+
+    assert why(cluster) == f"waits for {home}, which has its volume data (the node is {word})"
+    cluster.set_node(node(cluster, home), state=pb.NODE_STATE_READY, availability=pb.NODE_AVAILABILITY_ACTIVE)
+    cluster.run(5)
+    assert places(cluster) == [home]
+
+
+def test_task_waits_while_its_node_is_full(cluster):
+    cluster.add(a_host("small", "data", memory=GIB))
+    service = a_user()
+    service.spec.task_template.resources.reservations.memory_bytes = 2 * GIB
+
+    start(cluster, service)
+
+    assert why(cluster) == (
+        "waits for small, which has its volume data (insufficient resources on that node: 2GiB of memory)"
+    )
+
+
+def test_claim_outlives_its_service_and_binds_one_that_does_not_pin(cluster):
+    start(cluster, a_user())
+    home = places(cluster)
+    cluster.remove_service("db")
+    cluster.run(60)
+
+    start(cluster, a_user("backup", pin=None, replicas=3))
+
+    assert places(cluster, "backup") == home * 3
+
+
+def test_service_may_ignore_claims(cluster):
+    start(cluster, a_user(), a_user("cache", pin=False, replicas=3))
+
+    assert sorted(places(cluster, "cache")) == ["a", "b", "c"]
+
+
+def test_all_that_share_a_volume_meet_on_one_node(cluster):
+    start(cluster, a_user(replicas=3), a_user("backup", "data", "dumps"), a_user("upload", "dumps"))
+
+    running = [*places(cluster), *places(cluster, "backup"), *places(cluster, "upload")]
+    assert running == running[:1] * 5
+
+
+@pytest.mark.parametrize(
+    "service",
+    [a_user("db", "data-{{.Task.Slot}}", replicas=3), a_user(replicas=3, max_replicas=1)],
+    ids=["a name each", "one per node"],
+)
+def test_replicas_with_a_volume_each_keep_theirs(cluster, service):
+    start(cluster, service)
+    before = places(cluster)
+    assert sorted(before) == ["a", "b", "c"]
+
+    cluster.update_service("db", replicas=0)
+    cluster.run(60)
+    cluster.set_node(node(cluster, before[0]), availability=pb.NODE_AVAILABILITY_DRAIN)
+    cluster.update_service("db", replicas=3)
+    cluster.run(60)
+
+    assert places(cluster) == before[1:]
+
+
+def test_new_replica_does_not_take_the_volume_of_another(cluster):
+    start(cluster, a_user(replicas=3, max_replicas=1))
+
+    cluster.update_service("db", replicas=4)
+    cluster.run(5)
+
+    assert why(cluster) == "no suitable node (each has the volume of another replica)"
+
+
+@pytest.mark.parametrize("holder", "abc")
+def test_volume_that_a_node_reports_just_after_the_deployment_is_claimed_there(cluster, holder):
+    cluster.add(a_user())
+    cluster.run(0.5)
+
+    has(cluster, holder, "data")
+    cluster.run(5)
+
+    assert (places(cluster), claims(cluster)) == ([holder], {("data", 1): holder})
+
+
+def test_user_chooses_between_two_copies(cluster):
+    has(cluster, "a", "data")
+    has(cluster, "c", "data")
+    start(cluster, a_user())
+    assert (
+        why(cluster)
+        == 'its volume data is on a and c: choose its node with "swarmlet volume claim data NODE"'
+    )
+
+    cluster.commit(lambda tx: write_claim(tx, VolumeKey("data"), node(cluster, "c"), has_data=True))
+    cluster.run(5)
+
+    assert places(cluster) == ["c"]
+
+
+def test_node_of_an_older_version_may_have_the_volume(cluster):
+    change(cluster, node(cluster, "b"), lambda n: n.description.ClearField("volumes"))
+
+    start(cluster, a_user())
+
+    assert why(cluster).startswith("its volume data may be on b, ")
+
+
+def test_volumes_on_different_nodes_keep_a_task_waiting(cluster):
+    has(cluster, "a", "data")
+    has(cluster, "b", "logs")
+
+    start(cluster, a_user("db", "data", "logs"))
+
+    assert "its volume data, but its volume logs is on b" in why(cluster)
+
+
+def test_pinning_the_swarm_claims_the_volumes_of_running_tasks_without_replacing_them(cluster):
+    start(cluster, a_user(pin=None))
+    before = cluster.running("db")
+    assert claims(cluster) == {}
+
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c.spec.orchestration, "pin_volumes", True))
+    cluster.run(5)
+
+    assert claims(cluster) == {("data", 1): places(cluster)[0]}
+    assert cluster.running("db") == before
+
+
+def test_released_volume_lets_its_task_start_elsewhere(cluster):
+    has(cluster, "a", "data")
+    start(cluster, a_user())
+    cluster.set_node(node(cluster, "a"), state=pb.NODE_STATE_DOWN)
+    cluster.unreachable.add(node(cluster, "a").id)
+    cluster.run(60)
+
+    change(
+        cluster, next(iter(cluster.view.volume_claims)), lambda claim: setattr(claim.spec, "released", True)
+    )
+    cluster.run(5)
+
+    assert places(cluster) in (["b"], ["c"])
+    assert claims(cluster) == {("data", 1): places(cluster)[0]}
+
+
+def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
+    has(cluster, "a", "data")
+    start(cluster, a_user())
+    cluster.remove_node(node(cluster, "a"))
+    cluster.run(60)
+    assert why(cluster) == "waits for a, which has its volume data (the node was removed)"
+
+    cluster.add(a_host("a", "data"))
+    cluster.run(5)
+
+    assert places(cluster) == ["a"]
+
+
+def test_claim_ends_if_no_task_ever_made_the_volume(cluster):
+    service = a_user()
+    service.spec.task_template.container_spec.image = "missing"
+    start(cluster, service)
+
+    cluster.remove_service("db")
+    cluster.run(5)
+
+    assert claims(cluster) == {}
+
+
+@pytest.mark.parametrize(
+    "driver",
+    [
+        pb.Driver(name="rexray"),
+        pb.Driver(options={"type": "nfs", "o": "addr=nas"}),
+        pb.Driver(options={"type": "tmpfs"}),
+    ],
+)
+def test_volume_that_is_not_on_a_nodes_disk_is_not_claimed(cluster, driver):
+    service = a_user()
+    service.spec.task_template.container_spec.mounts[0].volume_options.driver_config.CopyFrom(driver)
+
+    start(cluster, service)
+
+    assert (len(places(cluster)), claims(cluster)) == (1, {})
