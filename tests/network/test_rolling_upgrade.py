@@ -1,4 +1,4 @@
-"""Three hosts go from the previous commit's build to this one, node by node and under load."""
+"""Three hosts go from the last release's build to this one, node by node and under load."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from tests.engine.engine import EngineMissing, root_file_system
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS = os.environ.get("UPGRADE_FROM", "HEAD~1")
-"""A commit of this checkout."""
+PREVIOUS = os.environ.get("UPGRADE_FROM", "753d5de")
+"""A commit of this checkout: the last release."""
 IMAGE = "upgrade-test:1"
 SERVER = ("busybox", "httpd", "-f", "-p", "80", "-h", "/etc")
 REQUESTS_PER_SECOND = 100.0
