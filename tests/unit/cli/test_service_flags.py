@@ -575,6 +575,16 @@ def test_autoscale_needs_all_of_its_fields(daemon: FakeDaemon) -> None:
     assert "write min=2,max=10,cpu=70 or off" in refused.stderr
 
 
+def test_pinning_is_given_and_refused_for_one_service(daemon: FakeDaemon) -> None:
+    spec = sent(daemon, "--pin-volumes", "--sticky-wait", "1m", "nginx:1")
+    assert spec["TaskTemplate"]["Placement"] == {"PinVolumes": True, "StickyWait": 60_000_000_000}
+
+    given = daemon.asked(pb.CreateServiceRequest)[-1].spec
+    spec = changed(daemon, given, "--pin-volumes=false", "--sticky-wait", "0s")
+
+    assert spec["TaskTemplate"]["Placement"] == {"PinVolumes": False, "StickyWait": 0}
+
+
 def test_delays_that_grow_and_sticky_volumes_are_given_and_taken_back(daemon: FakeDaemon) -> None:
     spec = sent(daemon, "--restart-max-delay", "5m", "--sticky-volumes", "nginx:1")
     assert spec["TaskTemplate"]["RestartPolicy"]["MaxDelay"] == 300_000_000_000
