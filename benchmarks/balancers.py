@@ -30,7 +30,7 @@ from swarmlet.network.balancer.nftables import NftablesBalancer
 
 FULL_SYNC_SECONDS_MAX = 2.0
 CHANGE_SECONDS_MAX = 0.020
-INSIDE_SECONDS_MAX = 300.0
+INSIDE_SECONDS_MAX = 1200.0
 
 _INTERFACE = """
 link add eth0 type veth peer eth1
@@ -164,8 +164,8 @@ def in_own_namespace(work: Callable[[], None]) -> None:
         raise failures[0]
 
 
-def run_inside(arguments: Sequence[str]) -> str:
-    """Runs this script with --native ipvs in Debian's stock kernel; returns its table."""
+def run_inside(module: str, arguments: Sequence[str]) -> str:
+    """Runs a benchmark in Debian's stock kernel; returns what it printed."""
     from tests.ipvs.qemu import OUT, Kernel, why_not
 
     reason = why_not()
@@ -173,9 +173,10 @@ def run_inside(arguments: Sequence[str]) -> str:
         raise SystemExit(f"IPVS cannot be measured: {reason}")
     kernel = Kernel()
     result = kernel.out / "result"
+    command = [sys.executable, "-m", module, *arguments]
     try:
         kernel.start(
-            [sys.executable, "-m", "benchmarks.balancers", "--native", "ipvs", *arguments],
+            ["sh", "-c", f'"$@" > "${_RESULT}.part" && mv "${_RESULT}.part" "${_RESULT}"', "sh", *command],
             directory=Path(__file__).resolve().parents[1],
             **{_RESULT: str(OUT / result.name)},
         )
@@ -199,17 +200,12 @@ def main() -> None:
     parser.add_argument("--native", choices=_BALANCERS, default="nftables", help="which one to measure here")
     parser.add_argument("--inside", action="store_true", help="measure ipvs under QEMU as well")
     options = parser.parse_args()
-    result = os.environ.get(_RESULT)
-    where = "this kernel" if result is None else "QEMU"
+    where = "QEMU" if _RESULT in os.environ else "this kernel"
 
     def show() -> None:
         balancer = _BALANCERS[options.native]()
         found = measure(balancer, options.services, options.backends, options.turns)
-        text = table(options.native, where, found, options.services, options.backends)
-        if result is not None:
-            Path(result).write_text(text)
-        else:
-            print(text)
+        print(table(options.native, where, found, options.services, options.backends))
 
     in_own_namespace(show)
     if options.inside:
@@ -218,7 +214,7 @@ def main() -> None:
             f"--backends={options.backends}",
             f"--turns={options.turns}",
         ]
-        print(run_inside(sizes))
+        print(run_inside("benchmarks.balancers", ["--native", "ipvs", *sizes]))
 
 
 if __name__ == "__main__":

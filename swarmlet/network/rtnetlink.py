@@ -1,7 +1,8 @@
-"""Route netlink, packed by hand: many changes in one message, and fast reads of whole tables.
+"""Netlink through pyroute2: changes as values, many of them in one datagram, and reads of whole tables.
 
-A network of some thousand containers means twice as many kernel entries; here each costs microseconds. This
-is netlink's framing only; `links` and `entries` have the contents.
+Links and addresses are changed by calls of `IPRoute`. Such a call takes 0.8 ms, also with `IPBatch`, which is
+too slow for the thousands of entries of a large network. Those are encoded by pyroute2's message classes and
+sent in batches. `benchmarks.netlink` has the figures.
 """
 
 from __future__ import annotations
@@ -11,43 +12,56 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count, groupby
+from typing import Any, NamedTuple
 
+from pyroute2 import IPRoute, IPRSocket
 from pyroute2.netlink import (
-    NLM_F_ACK,
     NLM_F_DUMP,
     NLM_F_DUMP_INTR,
     NLM_F_REQUEST,
     NLMSG_DONE,
     NLMSG_ERROR,
+    nlmsg,
+    nlmsg_base,
+    nlmsgerr,
 )
+from pyroute2.netlink.exceptions import NetlinkError
+from pyroute2.netlink.marshal import Marshal
+from pyroute2.requests.main import RequestProcessor
 
-_HEADER = struct.Struct("IHHII")
-_ATTRIBUTE = struct.Struct("HH")
-_NESTED = 0x8000
-# Numbers of linux/netlink.h.
-_SOL_NETLINK, _CAP_ACK, _EXT_ACK = 270, 10, 11
-_FLAG_TLVS = 0x200
-_TEXT = 1
+Message = Any
+"""A message or nested attribute of pyroute2, which has no type annotations."""
 
-# The kernel answers each refused change; the answers to one message must fit in the socket's buffer.
-_CHANGES_PER_MESSAGE_MAX = 64
-_ANSWER_BYTES_MAX = 1 << 18
-_BUFFER_BYTES = 1 << 20
-_ANSWER_SECONDS_MAX = 10.0
+# The kernel replies to each refused change; the replies to one batch must fit in the socket's buffer.
+_BATCH_MAX = 64
+_DATAGRAM_BYTES_MAX = 1 << 16
+_HEADER_BYTES = 16
+_SO_SNDBUFFORCE = 32
 _MISSING = (errno.ENODEV, errno.ENOENT, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _DUMPS_MAX = 5
+_ATTRIBUTE = struct.Struct("HH")
+
+# Every message, attribute and request of pyroute2 refers to itself, and an address to its message. The daemon
+# rarely looks for cycles among objects that have survived a collection (`node.eventloop`), so they would pile
+# up. With these, all are freed as soon as they are no longer used.
+nlmsg_base.chain = property(lambda self: [self], lambda *_: None)
+RequestProcessor.combined = property(lambda self: ChainMap(self, self.context), lambda *_: None)
+nlmsg.target.own_parent = False
 
 
 class Change(NamedTuple):
-    """One change for the kernel to make."""
+    """One message for the kernel."""
 
     kind: int
     """The message type: RTM_..., or another protocol's."""
     flags: int
     payload: bytes
-    """The fixed header of this kind and its attributes."""
+    """From `encode`."""
     what: str
     """For errors: what is done and to what, such as "adding the FDB entry ..."."""
     tolerated: int = 0
@@ -58,8 +72,16 @@ class Change(NamedTuple):
         return f"Change({self.what!r})"
 
 
+class Call(NamedTuple):
+    """One change that a method of `IPRoute` makes; otherwise as `Change`."""
+
+    method: Callable[[IPRoute], object]
+    what: str
+    tolerated: int = 0
+
+
 class Refusal(NamedTuple):
-    change: Change
+    change: Change | Call
     number: int
     """As errno."""
     text: str
@@ -71,16 +93,17 @@ class Refusal(NamedTuple):
 class RouteSocket:
     """Works on the namespace of the thread that makes it, also from other threads; one at a time.
 
-    Every method raises OSError when the kernel does not answer.
+    Every method raises OSError when the kernel does not reply. None waits for it: the kernel handles a
+    request before `send` returns.
     """
 
     def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
-        self._sequence = 0
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
-        self._socket.settimeout(_ANSWER_SECONDS_MAX)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
-        for option in (_CAP_ACK, _EXT_ACK):
-            self._socket.setsockopt(_SOL_NETLINK, option, 1)
+        # pyroute2's other sockets have an event loop each, and open a new socket for every thread.
+        self._netlink = IPRSocket(ext_ack=True)
+        self._netlink.spec["family"] = protocol
+        self._netlink.socket.setblocking(False)
+        self._marshal = _Undecoded()
+        self._sequence = count(1)
 
     def __enter__(self) -> RouteSocket:
         return self
@@ -89,17 +112,28 @@ class RouteSocket:
         self.close()
 
     def close(self) -> None:
-        self._socket.close()
+        self._netlink.close()
 
-    def apply(self, changes: Sequence[Change]) -> list[Refusal]:
+    def apply(self, changes: Iterable[Change | Call]) -> list[Refusal]:
         """Makes all changes in this order, also those after a refused one. Returns the refusals."""
         refusals: list[Refusal] = []
-        for start in range(0, len(changes), _CHANGES_PER_MESSAGE_MAX):
-            refusals += self._apply(changes[start : start + _CHANGES_PER_MESSAGE_MAX])
+        for kind, alike in groupby(changes, key=type):
+            some: list[Any] = list(alike)
+            if kind is Call:
+                refusals += self._call(some)
+            else:
+                for start in range(0, len(some), _BATCH_MAX):
+                    refusals += self._batch(some[start : start + _BATCH_MAX])
         return refusals
 
+    def apply_together(self, changes: Sequence[Change]) -> list[Refusal]:
+        """As `apply`, in a single datagram, as a transaction of nftables has to be sent."""
+        size = sum(_HEADER_BYTES + len(change.payload) for change in changes)
+        self._netlink.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, size + _DATAGRAM_BYTES_MAX)
+        return self._batch(changes)
+
     def dump(self, kind: int, payload: bytes) -> list[bytes]:
-        """All objects that an RTM_GET... request selects, without netlink's header."""
+        """The payloads of all objects that a request selects, for `decode`."""
         found: list[bytes] = []
         for _ in range(_DUMPS_MAX):
             found, whole = self._dump(kind, payload)
@@ -108,112 +142,89 @@ class RouteSocket:
         return found
 
     def get(self, kind: int, payload: bytes) -> bytes | None:
-        """The one object that an RTM_GET... request selects; None if it does not exist."""
-        sequence = self._send([(kind, NLM_F_REQUEST, payload)])
-        while True:
-            for answer, _, of, data in self._received():
-                if of != sequence:
-                    continue
-                if answer != NLMSG_ERROR:
-                    return data
-                number = error_of(data)
-                if number in _MISSING:
-                    return None
-                raise OSError(number, os.strerror(number))
+        """The payload of the one object that a request selects; None if it does not exist."""
+        sent = self._send([Change(kind, 0, payload, "")])
+        header, data = next(self._replies(sent))
+        if header["type"] != NLMSG_ERROR:
+            return data
+        number, text = _error(data)
+        if number in _MISSING:
+            return None
+        raise OSError(number, text)
 
-    def _apply(self, changes: Sequence[Change]) -> list[Refusal]:
-        last = len(changes) - 1
-        first = self._sequence + 1
-        sequence = self._send(
-            [
-                (each.kind, NLM_F_REQUEST | each.flags | (NLM_F_ACK if number == last else 0), each.payload)
-                for number, each in enumerate(changes)
-            ]
-        )
+    def _call(self, calls: Sequence[Call]) -> list[Refusal]:
         refusals: list[Refusal] = []
-        while True:
-            for answer, flags, of, data in self._received():
-                if answer != NLMSG_ERROR or not first <= of <= sequence:
-                    continue
-                change, number = changes[of - first], error_of(data)
-                if number and number != change.tolerated:
-                    refusals.append(Refusal(change, number, _reason(number, flags, data)))
-                if of == sequence:
-                    return refusals
+        with IPRoute(fileno=os.dup(self._netlink.fileno())) as iproute:
+            for call in calls:
+                try:
+                    call.method(iproute)
+                except NetlinkError as error:
+                    refusals += _refusal(call, error.code, _reason(error.code, error.args[1]))
+        return refusals
+
+    def _batch(self, changes: Sequence[Change]) -> list[Refusal]:
+        sent = self._send(changes)
+        refusals: list[Refusal] = []
+        with suppress(BlockingIOError):
+            for header, data in self._replies(sent):
+                if header["type"] == NLMSG_ERROR:
+                    refusals += _refusal(sent[header["sequence_number"]], *_error(data))
+        return refusals
 
     def _dump(self, kind: int, payload: bytes) -> tuple[list[bytes], bool]:
         """Also returns whether nothing changed meanwhile."""
-        sequence = self._send([(kind, NLM_F_REQUEST | NLM_F_DUMP, payload)])
         found: list[bytes] = []
         whole = True
+        for header, data in self._replies(self._send([Change(kind, NLM_F_DUMP, payload, "")])):
+            if header["flags"] & NLM_F_DUMP_INTR:
+                whole = False
+            if header["type"] in (NLMSG_DONE, NLMSG_ERROR):
+                number, text = _error(data)
+                if number:
+                    raise OSError(number, text)
+                break
+            found.append(data)
+        return found, whole
+
+    def _send(self, changes: Sequence[Change]) -> dict[int, Change]:
+        """Returns them by sequence number."""
+        sent = {next(self._sequence) & 0xFFFFFFFF: change for change in changes}
+        self._netlink.send(b"".join(_request(change, sequence) for sequence, change in sent.items()))
+        return sent
+
+    def _replies(self, sent: Mapping[int, Change]) -> Iterator[tuple[Mapping[str, int], bytes]]:
+        """Headers and payloads. Raises BlockingIOError after the last."""
         while True:
-            for answer, flags, of, data in self._received():
-                if of != sequence:
-                    continue
-                if flags & NLM_F_DUMP_INTR:
-                    whole = False
-                if answer in (NLMSG_DONE, NLMSG_ERROR):
-                    number = error_of(data)
-                    if number:
-                        raise OSError(number, os.strerror(number))
-                    return found, whole
-                found.append(data)
-
-    def _send(self, messages: Sequence[tuple[int, int, bytes]]) -> int:
-        """Returns the last sequence number."""
-        parts: list[bytes] = []
-        for kind, flags, payload in messages:
-            self._sequence = (self._sequence + 1) & 0x7FFFFFFF
-            padding = b"\0" * (-len(payload) % 4)
-            parts += (_HEADER.pack(16 + len(payload), kind, flags, self._sequence, 0), payload, padding)
-        self._socket.send(b"".join(parts))
-        return self._sequence
-
-    def _received(self) -> Iterator[tuple[int, int, int, bytes]]:
-        return messages_in(self._socket.recv(_ANSWER_BYTES_MAX))
+            for reply in self._marshal.parse(self._netlink.recv(_DATAGRAM_BYTES_MAX)):
+                if reply["header"]["sequence_number"] in sent:
+                    yield reply["header"], reply["payload"]
 
 
-def messages_in(datagram: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    """Kind, flags, sequence number of the request, and what follows netlink's header."""
-    position, end = 0, len(datagram)
-    while position < end:
-        length, kind, flags, of, _ = _HEADER.unpack_from(datagram, position)
-        yield kind, flags, of, datagram[position + _HEADER.size : position + length]
-        position += (length + 3) & ~3
+def encode(message_class: type, attrs: Mapping[str, object] | None = None, /, **fields: object) -> bytes:
+    """The payload of a message, by pyroute2's names of its attributes and fields."""
+    message = message_class()
+    message.header = None
+    message.update(fields, **nested(attrs or {}))
+    message.encode()
+    return bytes(message.data)
 
 
-def error_of(answer: bytes) -> int:
-    """The errno in an NLMSG_ERROR or NLMSG_DONE; 0: it was done."""
-    return -int(struct.unpack_from("i", answer)[0])
+def nested(attrs: Mapping[str, object]) -> dict[str, object]:
+    """The value of an attribute that consists of others."""
+    return {"attrs": list(attrs.items())}
 
 
-def attribute(number: int, value: bytes) -> bytes:
-    return _ATTRIBUTE.pack(4 + len(value), number) + value + b"\0" * (-len(value) % 4)
-
-
-def nested(number: int, *inner: bytes) -> bytes:
-    return attribute(number | _NESTED, b"".join(inner))
-
-
-def text(number: int, value: str) -> bytes:
-    return attribute(number, value.encode() + b"\0")
-
-
-def u32(number: int, value: int) -> bytes:
-    return attribute(number, value.to_bytes(4, sys.byteorder))
-
-
-def u8(number: int, value: int) -> bytes:
-    return attribute(number, bytes([value]))
-
-
-def number_of(value: bytes | None) -> int:
-    """The unsigned number in an attribute; 0 without one."""
-    return int.from_bytes(value or b"", sys.byteorder)
+def decode(message_class: type, payload: bytes, /, **fields: object) -> Message:
+    """`fields`: what the class needs to know that is not in the payload."""
+    message = message_class(payload, length=len(payload))
+    message.header = None
+    message.update(fields)
+    message.decode()
+    return message
 
 
 def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
-    """Number -> value, after the fixed header of `start` bytes. If a number occurs twice, the last counts."""
+    """Number -> value, after a fixed header of `start` bytes. For readers that `decode` is too slow for."""
     found: dict[int, bytes] = {}
     end = len(data)
     unpack = _ATTRIBUTE.unpack_from
@@ -226,22 +237,47 @@ def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
     return found
 
 
-def attribute_list(data: bytes) -> list[tuple[int, bytes]]:
-    """Numbers and values, for messages in which numbers repeat."""
-    found: list[tuple[int, bytes]] = []
-    start = 0
-    while start + 4 <= len(data):
-        length, number = _ATTRIBUTE.unpack_from(data, start)
-        if length < 4:
-            break
-        found.append((number & 0x3FFF, data[start + 4 : start + length]))
-        start += (length + 3) & ~3
-    return found
+def number_of(value: bytes | None) -> int:
+    """The unsigned number in one of `attributes`; 0 without one."""
+    return int.from_bytes(value or b"", sys.byteorder)
 
 
-def _reason(number: int, flags: int, answer: bytes) -> str:
-    """The kernel's own explanation if it gave one, else the error number's text."""
-    # It follows the error number and the request's header.
-    given = attributes(answer, 4 + _HEADER.size) if flags & _FLAG_TLVS else {}
-    said = given.get(_TEXT, b"").rstrip(b"\0").decode(errors="replace")
-    return f"{os.strerror(number)} ({said})" if said else os.strerror(number)
+class _Request(nlmsg):  # type: ignore[misc]
+    fields = (("payload", "s"),)
+
+
+class _Undecoded(Marshal):  # type: ignore[misc]
+    """Splits a datagram into messages. Most are only compared with earlier ones, or skipped."""
+
+    def get_parser(self, key: int, flags: int, sequence_number: int) -> Callable[..., Message]:
+        return partial(self._split, {"type": key, "flags": flags, "sequence_number": sequence_number})
+
+    @staticmethod
+    def _split(header: Mapping[str, int], data: bytes, offset: int, length: int) -> Message:
+        return {"header": header, "payload": data[offset + _HEADER_BYTES : offset + length]}
+
+
+def _request(change: Change, sequence: int) -> bytearray:
+    message = _Request()
+    message["header"].update(type=change.kind, flags=NLM_F_REQUEST | change.flags, sequence_number=sequence)
+    message["payload"] = change.payload
+    message.encode()
+    encoded: bytearray = message.data
+    return encoded
+
+
+def _error(payload: bytes) -> tuple[int, str]:
+    """The errno in an NLMSG_ERROR or NLMSG_DONE, 0 for success, and its text."""
+    reply = decode(nlmsgerr, payload)
+    number = -reply["error"]
+    return number, _reason(number, reply.get_attr("NLMSGERR_ATTR_MSG"))
+
+
+def _reason(number: int, explanation: str | None) -> str:
+    """With the kernel's own explanation, if it gave one."""
+    text = os.strerror(number)
+    return f"{text} ({explanation})" if explanation and explanation != text else text
+
+
+def _refusal(change: Change | Call, number: int, text: str) -> list[Refusal]:
+    return [] if number in (0, change.tolerated) else [Refusal(change, number, text)]

@@ -78,7 +78,7 @@ def test_a_set_that_a_rule_asks_stays(host: Host) -> None:
 
 
 def test_a_kernel_without_such_sets_is_told(host: Host) -> None:
-    nowhere = Kind("hash:dreams", 0, ADDRESSES.pack, ADDRESSES.read)
+    nowhere = Kind("hash:dreams", 0, ADDRESSES.describe, ADDRESSES.read)
 
     with pytest.raises(FailedPrecondition, match="load the module ip_set_hash_dreams"):
         host.run(lambda: IpSet("OURS", nowhere))

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
+from ipaddress import IPv4Address
+from socket import AF_INET
 
 import pytest
+from pyroute2.netlink.rtnl import RTM_NEWNEIGH
+from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from swarmlet.network.kernel import entries, links
+from swarmlet.network.kernel import entries, links, underlay
 from swarmlet.network.kernel.links import Link
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.rtnetlink import Change, RouteSocket, encode
 from tests.network.hosts import Host, can_make_namespaces, segment
 
 pytestmark = [
@@ -66,10 +71,43 @@ def test_what_is_tolerated_is_no_refusal(kernel: RouteSocket, eth0: Link) -> Non
     assert kernel.apply([entries.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))]) == []
 
 
-def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket) -> None:
-    (refusal,) = kernel.apply([links.make_bridge("eth0")])
+def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
+    changes = [links.make_bridge("eth0"), links.set_mtu(eth0, 1)]
 
-    assert str(refusal) == "making eth0: File exists"
+    refusals = kernel.apply(changes)
+
+    assert [str(refusal) for refusal in refusals] == [
+        "making eth0: File exists",
+        "setting the MTU of eth0 to 1: Invalid argument (mtu less than device minimum)",
+    ]
+
+
+def test_a_refusal_in_a_batch_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
+    without_address = encode(ndmsg, family=AF_INET, ifindex=eth0.index)
+
+    (refusal,) = kernel.apply([Change(RTM_NEWNEIGH, 0, without_address, "writing a neighbour")])
+
+    assert str(refusal) == "writing a neighbour: Invalid argument (Network address not specified)"
+
+
+def test_messages_and_sockets_are_freed_without_the_garbage_collector(host: Host, eth0: Link) -> None:
+    def read_and_write() -> None:
+        with host.run(RouteSocket) as kernel:
+            underlay.path_mtus(kernel, [IPv4Address("192.0.2.1")])
+            kernel.apply([links.set_up(links.list_links(kernel)["eth0"])])
+            kernel.apply([entries.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))])
+
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        read_and_write()
+        gc.collect()
+        left = {type(each) for each in gc.garbage if type(each).__module__.startswith("pyroute2")}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+
+    assert left == set()
 
 
 def test_a_link_that_is_not_there_is_none(kernel: RouteSocket) -> None:

@@ -1,37 +1,30 @@
 """Removes and adds elements of nftables' maps and sets in one transaction.
 
-Sends netlink messages itself, because libnftables reads all elements before it deletes one, and the kernel
-needs only the keys. The message types and attributes are from linux/netfilter/nf_tables.h.
+Through pyroute2, because libnftables reads all elements before it deletes one, and the kernel needs only the
+keys.
 """
 
 from __future__ import annotations
 
-import os
 import socket
-import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
-from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NLMSG_ERROR
+from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_CREATE
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_DELSETELEM, NFT_MSG_NEWSETELEM, nft_set_elem_list_msg
 
 from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.rtnetlink import attribute, error_of, messages_in, nested, text
+from swarmlet.network.rtnetlink import Change, RouteSocket, encode, nested
 
-Element = tuple[str, bytes, bytes]
-"""Map or set, key, and the attributes of its data (none in a set)."""
+Element = tuple[str, bytes, bytes | str]
+"""Map or set, key, and its data: a value, the name of a chain to go to, or nothing in a set."""
 
-_BATCH_BEGIN, _BATCH_END = 16, 17
-_NEW_ELEMENTS, _DELETE_ELEMENTS = 10 << 8 | 12, 10 << 8 | 14
-_GOTO = -4 & 0xFFFFFFFF
+_BEGIN, _END = (
+    Change(kind, 0, encode(nfgen_msg, res_id=NFNL_SUBSYS_NFTABLES), "a transaction") for kind in (16, 17)
+)
+_GOTO = -4
 _ELEMENTS_PER_MESSAGE_MAX = 256
-_SEND_BUFFER_FORCE = 33
-
-
-def value(packed: bytes) -> bytes:
-    return attribute(1, packed)
-
-
-def goto(chain: str) -> bytes:
-    return nested(2, attribute(1, struct.pack("!I", _GOTO)), text(2, chain))
 
 
 def is_led_to(name: str) -> bool:
@@ -50,54 +43,45 @@ def exchange(
 
     Raises BalancerFailed if the kernel refuses any part; then nothing has changed.
     """
-    messages = [_message(_BATCH_BEGIN, NLM_F_REQUEST, 0, b"", resource=10)]
-    for kind, flags, elements in ((_DELETE_ELEMENTS, 0, out), (_NEW_ELEMENTS, NLM_F_CREATE, into)):
+    changes = []
+    for command, flags, elements in ((NFT_MSG_DELSETELEM, 0, out), (NFT_MSG_NEWSETELEM, NLM_F_CREATE, into)):
         for name, part in _parts(elements):
-            body = text(1, table) + text(2, name)
-            body += nested(3, *(_element(key, data) for key, data in part))
-            messages.append(_message(kind, NLM_F_REQUEST | NLM_F_ACK | flags, family, body))
-    messages.append(_message(_BATCH_END, NLM_F_REQUEST, 0, b"", resource=10))
-    batch = b"".join(messages)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kernel:
-        try:
-            kernel.setsockopt(socket.SOL_SOCKET, _SEND_BUFFER_FORCE, 2 * len(batch) + 65536)
-            kernel.send(batch)
-            codes = _answers(kernel)
-        except OSError as error:
-            raise BalancerFailed(f"cannot send changes to nftables: {error}") from error
-    refused = [code for code in codes if code]
-    if refused or len(codes) < len(messages) - 2:
-        why = os.strerror(refused[0]) if refused else "no answer"
-        raise BalancerFailed(f"nftables refused a change of its maps: {why}")
+            payload = _payload(family, table, name, part)
+            changes.append(Change(NFNL_SUBSYS_NFTABLES << 8 | command, flags, payload, f"changing {name}"))
+    try:
+        with RouteSocket(NETLINK_NETFILTER) as kernel:
+            refusals = kernel.apply_together([_BEGIN, *changes, _END])
+    except OSError as error:
+        raise BalancerFailed(f"cannot send changes to nftables: {error}") from error
+    if refusals:
+        raise BalancerFailed(f"nftables refused a change of its maps: {refusals[0].text}")
 
 
-def _answers(kernel: socket.socket) -> list[int]:
-    """The error codes of all messages; the kernel has sent them by the time `send` returns."""
-    codes: list[int] = []
-    while True:
-        try:
-            data = kernel.recv(65536, socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            return codes
-        codes += [error_of(answer) for kind, _, _, answer in messages_in(data) if kind == NLMSG_ERROR]
-
-
-def _parts(elements: Sequence[Element]) -> Iterable[tuple[str, list[tuple[bytes, bytes]]]]:
-    by_name: dict[str, list[tuple[bytes, bytes]]] = {}
-    for name, key, data in elements:
-        by_name.setdefault(name, []).append((key, data))
+def _parts(elements: Sequence[Element]) -> Iterable[tuple[str, tuple[Element, ...]]]:
+    by_name: dict[str, list[Element]] = {}
+    for element in elements:
+        by_name.setdefault(element[0], []).append(element)
     for name, all_of_it in by_name.items():
         for start in range(0, len(all_of_it), _ELEMENTS_PER_MESSAGE_MAX):
-            yield name, all_of_it[start : start + _ELEMENTS_PER_MESSAGE_MAX]
+            yield name, tuple(all_of_it[start : start + _ELEMENTS_PER_MESSAGE_MAX])
 
 
-def _element(key: bytes, data: bytes) -> bytes:
-    body = nested(1, attribute(1, key))
-    if data:
-        body += nested(2, data)
-    return nested(1, body)
+@lru_cache(16)
+def _payload(family: int, table: str, name: str, elements: tuple[Element, ...]) -> bytes:
+    """Cached, since all containers on a network get the same change."""
+    attrs = {
+        "NFTA_SET_ELEM_LIST_TABLE": table,
+        "NFTA_SET_ELEM_LIST_SET": name,
+        "NFTA_SET_ELEM_LIST_ELEMENTS": [_element(key, data) for _, key, data in elements],
+    }
+    return encode(nft_set_elem_list_msg, attrs, nfgen_family=family)
 
 
-def _message(kind: int, flags: int, family: int, body: bytes, *, resource: int = 0) -> bytes:
-    header = struct.pack("=IHHIIBB", 20 + len(body), kind, flags, 0, 0, family, 0)
-    return header + struct.pack("!H", resource) + body
+def _element(key: bytes, data: bytes | str) -> object:
+    attrs = {"NFTA_SET_ELEM_KEY": nested({"NFTA_DATA_VALUE": key})}
+    if isinstance(data, str):
+        verdict = nested({"NFTA_VERDICT_CODE": _GOTO, "NFTA_VERDICT_CHAIN": data})
+        attrs["NFTA_SET_ELEM_DATA"] = nested({"NFTA_DATA_VERDICT": verdict})
+    elif data:
+        attrs["NFTA_SET_ELEM_DATA"] = nested({"NFTA_DATA_VALUE": data})
+    return nested(attrs)

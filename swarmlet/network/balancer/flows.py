@@ -18,30 +18,44 @@ from pathlib import Path
 from typing import NamedTuple
 
 import structlog
-from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink import NETLINK_NETFILTER, NLA_F_NESTED
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_CTNETLINK, nfgen_msg
+from pyroute2.netlink.nfnetlink.nfctsocket import (
+    IPCTNL_MSG_CT_DELETE,
+    IPCTNL_MSG_CT_GET,
+    IPS_SEEN_REPLY,
+    nfct_msg,
+)
 
 from swarmlet.network.balancer.base import Address
-from swarmlet.network.rtnetlink import Change, RouteSocket, attribute, attributes, nested, u8, u32
+from swarmlet.network.rtnetlink import Change, RouteSocket, attributes, encode, nested
 
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 """How many flows of any kind the calling thread's namespace has."""
 
-# Numbers from linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h.
-_GET, _DELETE = 0x101, 0x102
-_ORIGINAL, _REPLY, _STATUS, _FILTER, _STATUS_MASK = 1, 2, 3, 25, 26
+_GET = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET
+_DELETE = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE
+_BY_PROTOCOL = 1 << 3
+# For `read_flows`, from linux/netfilter/nfnetlink_conntrack.h.
+_ORIGINAL, _REPLY, _STATUS = 1, 2, 3
 _ADDRESSES, _PROTOCOL = 1, 2
 _FROM, _TO, _IN_IPV6 = 1, 2, 2
 _NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_ORIGINAL_FLAGS, _BY_PROTOCOL = 1, 1 << 3
-_ANSWERED = 1 << 1
 
 # Filters for the kernel (since Linux 5.8 and 5.13), because a busy client has thousands of connections.
-_OF_UDP = nested(_ORIGINAL, nested(_PROTOCOL, u8(_NUMBER, socket.IPPROTO_UDP))) + nested(
-    _FILTER, u32(_ORIGINAL_FLAGS, _BY_PROTOCOL)
-)
-_UNANSWERED = attribute(_STATUS, bytes(4)) + attribute(_STATUS_MASK, _ANSWERED.to_bytes(4, "big"))
+_OF_UDP: Mapping[str, object] = {
+    "CTA_TUPLE_ORIG": nested({"CTA_TUPLE_PROTO": nested({"CTA_PROTO_NUM": socket.IPPROTO_UDP})}),
+    "CTA_FILTER": nested({"CTA_FILTER_ORIG_FLAGS": _BY_PROTOCOL}),
+}
+_UNANSWERED: Mapping[str, object] = {"CTA_STATUS": 0, "CTA_STATUS_MASK": IPS_SEEN_REPLY}
 
 log = structlog.get_logger(__name__)
+
+
+class _Deletion(nfgen_msg):  # type: ignore[misc]
+    """Names a flow as the kernel listed it. `nfct_msg` would lose its zone."""
+
+    nla_map = ((_ORIGINAL, "CTA_TUPLE_ORIG", "binary", NLA_F_NESTED),)
 
 
 class _Flow(NamedTuple):
@@ -116,18 +130,22 @@ def _leads_there(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
     return flow.ends in ends
 
 
-def _forget(is_wanted: Callable[[_Flow], bool], marks: Collection[bytes], family: int, *kinds: bytes) -> None:
+def _forget(
+    is_wanted: Callable[[_Flow], bool], marks: Collection[bytes], family: int, *kinds: Mapping[str, object]
+) -> None:
     """`marks`: entries that contain none of these byte strings are skipped before they are parsed."""
     if not marks or not int(_COUNT.read_text()):
         return
-    head = bytes([family, 0, 0, 0])
+    requests = [encode(nfct_msg, kind, nfgen_family=family) for kind in kinds]
     with RouteSocket(NETLINK_NETFILTER) as kernel:
-        entries = (entry for kind in kinds for entry in kernel.dump(_GET, head + kind))
+        entries = (entry for request in requests for entry in kernel.dump(_GET, request))
         marked = (entry for entry in entries if any(mark in entry for mark in marks))
-        found = set(filter(is_wanted, _flows(marked)))
-        what = "deleting a conntrack entry"
+        found = set(filter(is_wanted, read_flows(marked)))
+        deletions = (
+            encode(_Deletion, {"CTA_TUPLE_ORIG": flow.original}, nfgen_family=family) for flow in found
+        )
         refusals = kernel.apply(
-            [Change(_DELETE, 0, head + flow.original, what, tolerated=errno.ENOENT) for flow in found]
+            [Change(_DELETE, 0, each, "deleting a conntrack entry", errno.ENOENT) for each in deletions]
         )
     if refusals:
         raise OSError(refusals[0].number, str(refusals[0]))
@@ -135,14 +153,18 @@ def _forget(is_wanted: Callable[[_Flow], bool], marks: Collection[bytes], family
         log.debug("deleted conntrack entries", flows=len(found))
 
 
-def _flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
-    """All UDP flows, and unanswered flows of other protocols."""
+def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
+    """All UDP flows, and unanswered flows of other protocols.
+
+    Reads without pyroute2, which takes 0.3 s for 1,000 flows instead of 0.05 s. Removing a backend, which
+    may take 20 ms, includes this.
+    """
     for entry in entries:
         values = attributes(entry, start=4)
         original = attributes(values[_ORIGINAL])
         protocol = attributes(original[_PROTOCOL])
         number = protocol[_NUMBER][0]
-        is_answered = int.from_bytes(values.get(_STATUS, b""), "big") & _ANSWERED
+        is_answered = int.from_bytes(values.get(_STATUS, b""), "big") & IPS_SEEN_REPLY
         if is_answered and number != socket.IPPROTO_UDP:
             continue
         reply = attributes(values[_REPLY])
@@ -151,7 +173,7 @@ def _flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
             int.from_bytes(of.get(name, b""), "big")
             for of, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
         )
-        yield _Flow(nested(_ORIGINAL, values[_ORIGINAL]), number, port, ends, answering_port)
+        yield _Flow(values[_ORIGINAL], number, port, ends, answering_port)
 
 
 def _address(data: bytes, number: int) -> bytes:

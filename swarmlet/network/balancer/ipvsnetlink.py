@@ -1,13 +1,12 @@
 """IPVS in the calling thread's namespace: its settings, services and counters. Blocking.
 
-`ipvs` and `kernel.ipvsports` decide which services there are. This module packs the messages itself, to be
-fast: a service of ten backends takes eleven of them, and a node has hundreds of services.
+`ipvs` and `kernel.ipvsports` decide which services there are. Commands are pyroute2's IPVS messages, sent in
+batches: a service of ten backends takes eleven of them, and a node has hundreds of services.
 """
 
 from __future__ import annotations
 
 import socket
-import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -15,21 +14,12 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import NamedTuple
 
-from pyroute2.netlink import NETLINK_GENERIC
+from pyroute2.netlink import CTRL_CMD_GETFAMILY, GENL_ID_CTRL, NETLINK_GENERIC, ctrlmsg, genlmsg
 from pyroute2.netlink.generic import ipvs
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.rtnetlink import (
-    Change,
-    RouteSocket,
-    attribute,
-    attributes,
-    nested,
-    number_of,
-    text,
-    u32,
-)
+from swarmlet.network.rtnetlink import Change, RouteSocket, attributes, decode, encode, nested, number_of
 from swarmlet.network.traffic import Traffic
 
 SCHEDULER = "rr"
@@ -47,10 +37,12 @@ _SETTINGS = {
     # A reused port does not wait a second for its old connection to be forgotten.
     "conn_reuse_mode": 0,
 }
-_CONTROL, _GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = 0x10, 3, 1, 2
+_MASQUERADING = 0
+_CACHED_MAX = 1 << 14
+"""Encoding a backend takes 0.3 ms, and all containers on a network get the same backends."""
+_GET_FAMILY = encode(ctrlmsg, {"CTRL_ATTR_FAMILY_NAME": ipvs.GENL_NAME}, cmd=CTRL_CMD_GETFAMILY, version=1)
 _HEADER_BYTES = 4
-_TIMEOUT_TCP = 4
-# Attributes by their numbers in linux/ip_vs.h: of a command, of a service, and of its counters.
+# For `_counting`, from linux/ip_vs.h: attributes of a command, of a service, and of its counters.
 _SERVICE = 1
 _PROTOCOL, _PORT, _MARK, _COUNTERS = 2, 4, 5, 12
 _COUNTED = (1, 2, 4, 3, 5)
@@ -88,34 +80,44 @@ Command = bytes
 """One command to IPVS, without netlink's header."""
 
 
+class _Timeouts(genlmsg):  # type: ignore[misc]
+    """`ipvsmsg` can read this attribute only as text, and cannot write it."""
+
+    nla_map = ((4, "IPVS_CMD_ATTR_TIMEOUT_TCP", "uint32"),)
+
+
 def add_service(service: Service) -> Command:
-    return _command(ipvs.IPVS_CMD_NEW_SERVICE, _service(service, whole=True))
+    return _command(ipvs.IPVS_CMD_NEW_SERVICE, service)
 
 
 def reset_service(service: Service) -> Command:
     """Sets the scheduler and flags of a new service; the backends stay."""
-    return _command(ipvs.IPVS_CMD_SET_SERVICE, _service(service, whole=True))
+    return _command(ipvs.IPVS_CMD_SET_SERVICE, service)
 
 
 def delete_service(service: Service) -> Command:
     """Its connections lose their backends and are cut."""
-    return _command(ipvs.IPVS_CMD_DEL_SERVICE, _service(service))
+    return _command(ipvs.IPVS_CMD_DEL_SERVICE, service)
 
 
 def add_backend(service: Service, backend: Backend, weight: int) -> Command:
-    return _command(ipvs.IPVS_CMD_NEW_DEST, _service(service) + _backend(backend, weight))
+    return _command(ipvs.IPVS_CMD_NEW_DEST, service) + _backend(backend, weight)
 
 
 def set_backend(service: Service, backend: Backend, weight: int) -> Command:
-    return _command(ipvs.IPVS_CMD_SET_DEST, _service(service) + _backend(backend, weight))
+    return _command(ipvs.IPVS_CMD_SET_DEST, service) + _backend(backend, weight)
 
 
 def delete_backend(service: Service, backend: Backend) -> Command:
-    return _command(ipvs.IPVS_CMD_DEL_DEST, _service(service) + _backend(backend))
+    return _command(ipvs.IPVS_CMD_DEL_DEST, service) + _backend(backend, 0)
 
 
 def services() -> dict[Service, Listed]:
-    """All IPv4 services of the calling thread's namespace. Raises BalancerFailed."""
+    """All IPv4 services of the calling thread's namespace. Raises BalancerFailed.
+
+    Reads the kernel's listing: pyroute2 takes 8 s for 500 services of 10 backends instead of 0.1 s. They are
+    read in every container every few seconds, and changes wait meanwhile.
+    """
     try:
         lines = _LISTING.read_text().splitlines()
     except OSError as error:
@@ -174,14 +176,13 @@ class IpvsSocket:
         """Raises FailedPrecondition if the kernel has no IPVS, OSError."""
         self._kernel = RouteSocket(NETLINK_GENERIC)
         try:
-            asked = struct.pack("BBH", _GET_FAMILY, 1, 0) + text(_FAMILY_NAME, ipvs.GENL_NAME)
-            found = self._kernel.get(_CONTROL, asked)
+            found = self._kernel.get(GENL_ID_CTRL, _GET_FAMILY)
             if found is None:
                 raise FailedPrecondition("this kernel has no IPVS; load the module ip_vs")
         except BaseException:
             self._kernel.close()
             raise
-        self._family = number_of(attributes(found, _HEADER_BYTES)[_FAMILY_ID])
+        self._family = _family_id(found)
 
     def __enter__(self) -> IpvsSocket:
         return self
@@ -221,11 +222,11 @@ class IpvsSocket:
 
     def tcp_timeout_seconds(self) -> int:
         """How long an idle TCP connection is kept in this namespace. Raises OSError."""
-        found = self._kernel.get(self._family, _command(ipvs.IPVS_CMD_GET_CONFIG, b""))
-        return number_of(attributes(found or b"", _HEADER_BYTES).get(_TIMEOUT_TCP))
+        found = self._kernel.get(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG))
+        return int(decode(_Timeouts, found).get_attr("IPVS_CMD_ATTR_TIMEOUT_TCP", 0)) if found else 0
 
     def set_tcp_timeout(self, seconds: int) -> None:
-        self.run([_command(ipvs.IPVS_CMD_SET_CONFIG, u32(_TIMEOUT_TCP, seconds))])
+        self.run([_message(_Timeouts, ipvs.IPVS_CMD_SET_CONFIG, IPVS_CMD_ATTR_TIMEOUT_TCP=seconds)])
 
     def port_traffic(self) -> dict[str, Traffic]:
         """The traffic of services that are found by port, such as "8080/tcp", since each was made. Raises
@@ -248,45 +249,47 @@ class IpvsSocket:
     def _counting(self) -> Iterator[Mapping[int, bytes]]:
         """All services with their counters.
 
-        Reads them without pyroute2's IPVS classes, which take ten times as long: every container of a node
-        has all services of its networks, and never calls most of them.
+        Reads them without pyroute2, which takes 1.4 s for 500 services instead of 0.02 s. Every container of
+        a node has all services of its networks, and changes wait meanwhile.
         """
         try:
-            answers = self._kernel.dump(self._family, _command(ipvs.IPVS_CMD_GET_SERVICE, b""))
+            answers = self._kernel.dump(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_SERVICE))
         except OSError as error:
             raise BalancerFailed(f"cannot read IPVS's counters: {error}") from error
         return (attributes(attributes(answer, _HEADER_BYTES)[_SERVICE]) for answer in answers)
 
 
-def _command(number: int, content: bytes) -> Command:
-    return struct.pack("BBH", number, ipvs.GENL_VERSION, 0) + content
+def _message(message_class: type, command: int, **attrs: object) -> Command:
+    return encode(message_class, attrs, cmd=command, version=ipvs.GENL_VERSION)
 
 
-def _service(service: Service, *, whole: bool = False) -> bytes:
-    content = attribute(1, struct.pack("H", socket.AF_INET))
+@lru_cache(_CACHED_MAX)
+def _command(command: int, service: Service) -> Command:
+    attrs: dict[str, object] = {"AF": socket.AF_INET}
     if isinstance(service, PortService):
-        content += attribute(_PROTOCOL, struct.pack("H", service.protocol))
-        content += attribute(3, service.address.packed.ljust(16, b"\0"))
-        content += attribute(_PORT, struct.pack("!H", service.port))
+        attrs |= {"PROTOCOL": service.protocol, "ADDR": str(service.address), "PORT": service.port}
     else:
-        content += u32(_MARK, service)
-    if whole:
-        content += text(6, SCHEDULER)
-        content += attribute(7, struct.pack("II", 0, 0xFFFFFFFF))
-        content += u32(8, 0)
-        content += attribute(9, b"\xff" * 4)
-    return nested(_SERVICE, content)
+        attrs["FWMARK"] = service
+    if command in (ipvs.IPVS_CMD_NEW_SERVICE, ipvs.IPVS_CMD_SET_SERVICE):
+        no_flags = {"flags": 0, "mask": 0xFFFFFFFF}
+        attrs |= {"SCHED_NAME": SCHEDULER, "FLAGS": no_flags, "TIMEOUT": 0, "NETMASK": "255.255.255.255"}
+    described = nested({f"IPVS_SVC_ATTR_{name}": value for name, value in attrs.items()})
+    return _message(ipvs.ipvsmsg, command, IPVS_CMD_ATTR_SERVICE=described)
 
 
-def _backend(backend: Backend, weight: int | None = None) -> bytes:
+@lru_cache(_CACHED_MAX)
+def _backend(backend: Backend, weight: int) -> bytes:
+    """The attribute that follows a command's service."""
     address, port = backend
-    content = attribute(1, address.packed.ljust(16, b"\0")) + attribute(2, struct.pack("!H", port))
-    if weight is not None:
-        # Forwarding method 0 is masquerading; no upper and lower threshold of connections.
-        for number, value in ((3, 0), (4, weight), (5, 0), (6, 0)):
-            content += u32(number, value)
-    content += attribute(11, struct.pack("H", socket.AF_INET))
-    return nested(2, content)
+    attrs = {"ADDR_FAMILY": socket.AF_INET, "ADDR": str(address), "PORT": port, "WEIGHT": weight}
+    attrs |= {"FWD_METHOD": _MASQUERADING, "U_THRESH": 0, "L_THRESH": 0}
+    described = nested({f"IPVS_DEST_ATTR_{name}": value for name, value in attrs.items()})
+    return encode(ipvs.ipvsmsg, {"IPVS_CMD_ATTR_DEST": described})[_HEADER_BYTES:]
+
+
+@lru_cache(1)
+def _family_id(description: bytes) -> int:
+    return int(decode(ctrlmsg, description).get_attr("CTRL_ATTR_FAMILY_ID"))
 
 
 @lru_cache

@@ -11,30 +11,30 @@ from collections.abc import Callable
 from typing import Any
 
 from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, nft_gen_msg
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.rtnetlink import RouteSocket, attributes
+from swarmlet.network.rtnetlink import RouteSocket, decode, encode
 
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
 _ERROR_TEXT_MAX = 500
 _TRIED = "ip6 swarmlet_tried"
-# From linux/netfilter/nf_tables.h.
-_GET_GENERATION, _ID = 10 << 8 | 16, 1
-_HEADER_BYTES = 4
+_GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
 
 
 def generation() -> int:
     """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
-            answer = kernel.get(_GET_GENERATION, bytes(_HEADER_BYTES))
+            answer = kernel.get(_GET_GENERATION, encode(nft_gen_msg))
     except OSError as error:
         raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
     if answer is None:
         raise BalancerFailed("nftables did not return its generation")
-    return int.from_bytes(attributes(answer, _HEADER_BYTES)[_ID], "big")
+    return int(decode(nft_gen_msg, answer).get_attr("NFTA_GEN_ID"))
 
 
 class Generations:

@@ -17,10 +17,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETCHAIN
 
 from swarmlet.network.balancer.base import BalancerFailed
 from swarmlet.network.balancer.libnftables import generation
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.rtnetlink import RouteSocket, encode
 
 _TABLES = Path("/proc/thread-self/net/ip_tables_names")
 """Only existing tables: reading another one would create it."""
@@ -28,7 +30,7 @@ _TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _GET_INFO, _GET_ENTRIES = 64, 65
 _INFO_BYTES, _SIZE_AT, _ENTRIES_AT = 84, 80, 40
 _NEXT_AT, _COUNTERS_AT, _COUNTERS_END = 90, 92, 112
-_GET_CHAINS = 10 << 8 | 4
+_GET_CHAINS = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN
 _TRIES = 10
 """If a table is written between the question for its size and that for its rules, both are repeated."""
 
@@ -102,6 +104,7 @@ def _option(descriptor: int, option: int, asked: bytes) -> bytes:
 def _is_in_nftables(name: bytes) -> bool:
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
-            return any(name in chain for chain in kernel.dump(_GET_CHAINS, bytes([socket.AF_INET, 0, 0, 0])))
+            chains = kernel.dump(_GET_CHAINS, encode(nfgen_msg, nfgen_family=socket.AF_INET))
+            return any(name in chain for chain in chains)
     except OSError as error:
         raise BalancerFailed(f"nftables' chains cannot be read: {error}") from error

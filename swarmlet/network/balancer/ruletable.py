@@ -247,8 +247,8 @@ def _packed(element: ElementKey, value: tuple[Word, ...]) -> elements.Element:
     if not value:
         return element.name, key, b""
     if value[0].text.startswith("goto "):
-        return element.name, key, elements.goto(value[0].text.removeprefix("goto "))
-    return element.name, key, elements.value(b"".join(word.packed for word in value))
+        return element.name, key, value[0].text.removeprefix("goto ")
+    return element.name, key, b"".join(word.packed for word in value)
 
 
 def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:

@@ -13,7 +13,7 @@ from swarmlet.network.kernel import entries, links
 from swarmlet.network.kernel.entries import NOARP, PERMANENT, Entry, address_text, mac_text
 from swarmlet.network.kernel.links import Link, VxlanSettings
 from swarmlet.network.kernel.spec import Interface, OverlayPeer
-from swarmlet.network.rtnetlink import Change
+from swarmlet.network.rtnetlink import Call, Change
 
 BRIDGE, VXLAN = "br0", "vxlan0"
 PORT_PREFIX = "swl"
@@ -28,7 +28,7 @@ class Step(NamedTuple):
     """As in Repairs.drift."""
     text: str
     """What is wrong, as shown to users."""
-    change: Change
+    change: Change | Call
     drift: bool
     """Whether another program has changed it since the last sync."""
     touched: str = ""

@@ -1,44 +1,27 @@
 """The overlay's links as values and as changes: a bridge, a VXLAN device, veth pairs.
 
-The numbers are from linux/if_link.h. Nothing is sent here.
+This module sends nothing but requests to read.
 """
 
 from __future__ import annotations
 
-import struct
+import errno
+import socket
 from dataclasses import dataclass
+from operator import methodcaller
 from typing import NamedTuple
 
-from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL
-from pyroute2.netlink.rtnl import RTM_DELLINK, RTM_GETLINK, RTM_GETNSID, RTM_NEWLINK
+from pyroute2.netlink import nlmsg
+from pyroute2.netlink.rtnl import RTM_GETLINK, RTM_GETNSID
+from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
+from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
 
-from swarmlet.network.rtnetlink import (
-    Change,
-    RouteSocket,
-    attribute,
-    attributes,
-    nested,
-    number_of,
-    text,
-    u8,
-    u32,
-)
+from swarmlet.network.rtnetlink import Call, Message, RouteSocket, decode, encode
 
-_HEADER = struct.Struct("BxHiII")
-_UP = 1
-_ADDRESS, _NAME, _MTU, _LINK, _MASTER = 1, 3, 4, 5, 10
-_LINKINFO, _ALIAS, _NET_NS_FD, _LINK_NETNSID = 18, 20, 28, 37
-_EXT_MASK, _SKIP_STATISTICS = 29, 1 << 3
-_KIND, _DATA, _SLAVE_KIND, _SLAVE_DATA = 1, 2, 4, 5
-_PORT_LEARNING, _PORT_UNICAST_FLOOD = 8, 9
-_BRIDGE_SNOOPING, _BRIDGE_DEFAULT_VLAN = 23, 39
-_VXLAN_ID, _VXLAN_GROUP, _VXLAN_LOCAL, _VXLAN_TTL = 1, 2, 4, 5
-_VXLAN_LEARNING, _VXLAN_PROXY, _VXLAN_PORT, _VXLAN_METADATA = 7, 11, 15, 25
-_VETH_PEER = 1
-_NSID_FD, _NSID = 3, 1
-_ENODEV = 19
+_SKIP_STATISTICS = 1 << 3
+_NO_NAMESPACE = 0xFFFFFFFF
 # Without a MAC of its own, a bridge takes that of a port, and another one when that port goes.
-_BRIDGE_MAC = bytes.fromhex("0273776c0001")
+_BRIDGE_MAC = "02:73:77:6c:00:01"
 
 
 class VxlanSettings(NamedTuple):
@@ -81,158 +64,131 @@ class Link:
 
 def list_links(kernel: RouteSocket) -> dict[str, Link]:
     """All links of the socket's namespace, by name. Raises OSError."""
-    request = _HEADER.pack(0, 0, 0, 0, 0) + u32(_EXT_MASK, _SKIP_STATISTICS)
-    links = (_link(each) for each in kernel.dump(RTM_GETLINK, request))
+    request = encode(ifinfmsg, {"IFLA_EXT_MASK": _SKIP_STATISTICS})
+    links = (_link(decode(ifinfmsg, each)) for each in kernel.dump(RTM_GETLINK, request))
     return {link.name: link for link in links}
 
 
 def find_link(kernel: RouteSocket, *, name: str = "", index: int = 0) -> Link | None:
-    request = _HEADER.pack(0, 0, index, 0, 0) + (text(_NAME, name) if name else b"")
-    found = kernel.get(RTM_GETLINK, request)
-    return None if found is None else _link(found)
+    found = kernel.get(RTM_GETLINK, encode(ifinfmsg, {"IFLA_IFNAME": name} if name else {}, index=index))
+    return None if found is None else _link(decode(ifinfmsg, found))
 
 
 def namespace_number(kernel: RouteSocket, namespace_fd: int) -> int:
     """The number that the socket's namespace has for another one; -1: none."""
-    found = kernel.get(RTM_GETNSID, b"\0\0\0\0" + u32(_NSID_FD, namespace_fd))
-    if found is None:
-        return -1
-    value = attributes(found, 4).get(_NSID)
-    return -1 if value is None else int(struct.unpack("i", value)[0])
+    found = kernel.get(RTM_GETNSID, encode(nsidmsg, {"NETNSA_FD": namespace_fd}))
+    number = None if found is None else decode(nsidmsg, found).get_attr("NETNSA_NSID")
+    return -1 if number in (None, _NO_NAMESPACE) else int(number)
 
 
-def make_bridge(name: str) -> Change:
+def make_bridge(name: str) -> Call:
     # With the default VLAN, every entry would exist twice.
-    no_vlan = attribute(_BRIDGE_DEFAULT_VLAN, struct.pack("H", 0))
     return _make(
-        name,
-        text(_NAME, name),
-        attribute(_ADDRESS, _BRIDGE_MAC),
-        nested(_LINKINFO, text(_KIND, "bridge"), nested(_DATA, u8(_BRIDGE_SNOOPING, 0), no_vlan)),
+        name, ifname=name, kind="bridge", address=_BRIDGE_MAC, br_mcast_snooping=0, br_vlan_default_pvid=0
     )
 
 
-def make_vxlan(name: str, settings: VxlanSettings, mtu: int, namespace_fd: int) -> Change:
+def make_vxlan(name: str, settings: VxlanSettings, mtu: int, namespace_fd: int) -> Call:
     """To be sent by the underlay's socket: the device is made in the other namespace, but its packets leave
     through the underlay's. It learns nothing, and sends to no multicast group."""
-    data = nested(
-        _DATA,
-        u32(_VXLAN_ID, settings.vni),
-        u8(_VXLAN_LEARNING, 0),
-        u8(_VXLAN_PROXY, int(settings.proxy)),
-        attribute(_VXLAN_PORT, struct.pack("!H", settings.port)),
-        *([attribute(_VXLAN_LOCAL, settings.local)] if settings.local else []),
-    )
     return _make(
         f"{name} (VNI {settings.vni}, UDP port {settings.port})",
-        text(_NAME, name),
-        u32(_MTU, mtu),
-        u32(_NET_NS_FD, namespace_fd),
-        nested(_LINKINFO, text(_KIND, "vxlan"), data),
+        ifname=name,
+        kind="vxlan",
+        mtu=mtu,
+        net_ns_fd=namespace_fd,
+        vxlan_id=settings.vni,
+        vxlan_learning=0,
+        vxlan_proxy=int(settings.proxy),
+        vxlan_port=settings.port,
+        **({"vxlan_local": socket.inet_ntoa(settings.local)} if settings.local else {}),
     )
 
 
 def make_veth(
     name: str, mtu: int, other: str, other_mac: bytes, other_mtu: int, namespace_fd: int, bridge: int
-) -> Change:
+) -> Call:
     """A veth pair with one end as a port of the bridge and the other in another namespace."""
-    peer = (
-        _HEADER.pack(0, 0, 0, 0, 0)
-        + text(_NAME, other)
-        + attribute(_ADDRESS, other_mac)
-        + u32(_MTU, other_mtu)
-        + u32(_NET_NS_FD, namespace_fd)
-    )
-    data = nested(_DATA, attribute(_VETH_PEER, peer))
-    return _make(
-        f"the pair {name}",
-        text(_NAME, name),
-        u32(_MTU, mtu),
-        u32(_MASTER, bridge),
-        nested(_LINKINFO, text(_KIND, "veth"), data),
-        up=True,
-    )
+    peer = {"ifname": other, "address": other_mac.hex(":"), "mtu": other_mtu, "net_ns_fd": namespace_fd}
+    return _make(f"the pair {name}", ifname=name, kind="veth", mtu=mtu, master=bridge, peer=peer, state="up")
 
 
-def delete_link(link: Link) -> Change:
-    payload = _HEADER.pack(0, 0, link.index, 0, 0)
-    return Change(RTM_DELLINK, 0, payload, f"removing {link.name}", tolerated=_ENODEV)
+def delete_link(link: Link) -> Call:
+    return Call(methodcaller("link", "del", index=link.index), f"removing {link.name}", errno.ENODEV)
 
 
-def set_up(link: Link) -> Change:
-    return Change(RTM_NEWLINK, 0, _HEADER.pack(0, 0, link.index, _UP, _UP), f"setting {link.name} up")
+def set_up(link: Link) -> Call:
+    return _set(link, f"setting {link.name} up", state="up")
 
 
-def set_down(link: Link) -> Change:
-    return Change(RTM_NEWLINK, 0, _HEADER.pack(0, 0, link.index, 0, _UP), f"setting {link.name} down")
+def set_down(link: Link) -> Call:
+    return _set(link, f"setting {link.name} down", state="down")
 
 
-def set_mtu(link: Link, mtu: int) -> Change:
-    return _set(link, f"setting the MTU of {link.name} to {mtu}", u32(_MTU, mtu))
+def set_mtu(link: Link, mtu: int) -> Call:
+    return _set(link, f"setting the MTU of {link.name} to {mtu}", mtu=mtu)
 
 
-def set_alias(link: Link, alias: str) -> Change:
-    return _set(link, f"naming {link.name}", attribute(_ALIAS, alias.encode()))
+def set_alias(link: Link, alias: str) -> Call:
+    return _set(link, f"naming {link.name}", ifalias=alias)
 
 
-def set_master(link: Link, bridge: int) -> Change:
-    return _set(link, f"putting {link.name} in the bridge", u32(_MASTER, bridge))
+def set_master(link: Link, bridge: int) -> Call:
+    return _set(link, f"putting {link.name} in the bridge", master=bridge)
 
 
-def set_port(link: Link, *, flooding: bool) -> Change:
+def set_port(link: Link, *, flooding: bool) -> Call:
     """Turns off learning. `flooding`: as `Link.flooding`."""
-    data = nested(_SLAVE_DATA, u8(_PORT_LEARNING, 0), u8(_PORT_UNICAST_FLOOD, int(flooding)))
-    info = nested(_LINKINFO, text(_SLAVE_KIND, "bridge"), data)
-    return _set(link, f"setting the port {link.name}", info)
+    method = methodcaller("brport", "set", index=link.index, learning=0, unicast_flood=int(flooding))
+    return Call(method, f"setting the port {link.name}")
 
 
-def set_snooping_off(link: Link) -> Change:
-    info = nested(_LINKINFO, text(_KIND, "bridge"), nested(_DATA, u8(_BRIDGE_SNOOPING, 0)))
-    return _set(link, f"setting the bridge {link.name}", info)
+def set_snooping_off(link: Link) -> Call:
+    return _set(link, f"setting the bridge {link.name}", kind="bridge", br_mcast_snooping=0)
 
 
-def _make(what: str, *parts: bytes, up: bool = False) -> Change:
-    header = _HEADER.pack(0, 0, 0, _UP if up else 0, _UP if up else 0)
-    return Change(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, header + b"".join(parts), f"making {what}")
+def _make(what: str, **settings: object) -> Call:
+    return Call(methodcaller("link", "add", **settings), f"making {what}")
 
 
-def _set(link: Link, what: str, *parts: bytes) -> Change:
-    return Change(RTM_NEWLINK, 0, _HEADER.pack(0, 0, link.index, 0, 0) + b"".join(parts), what)
+def _set(link: Link, what: str, **settings: object) -> Call:
+    return Call(methodcaller("link", "set", index=link.index, **settings), what)
 
 
-def _link(data: bytes) -> Link:
-    _, _, index, flags, _ = _HEADER.unpack_from(data)
-    found = attributes(data, _HEADER.size)
-    info = attributes(found.get(_LINKINFO, b""))
-    kind = info.get(_KIND, b"").rstrip(b"\0").decode()
-    own = attributes(info.get(_DATA, b""))
-    port = attributes(info.get(_SLAVE_DATA, b""))
+def _link(message: Message) -> Link:
+    absent = nlmsg()
+    info = message.get_attr("IFLA_LINKINFO", absent)
+    kind = info.get_attr("IFLA_INFO_KIND", "")
+    is_port = info.get_attr("IFLA_INFO_SLAVE_KIND") == "bridge"
+    own = info.get_attr("IFLA_INFO_DATA", absent) if kind in ("bridge", "vxlan") else absent
+    port = info.get_attr("IFLA_INFO_SLAVE_DATA", absent) if is_port else absent
     return Link(
-        index=index,
-        name=found[_NAME].rstrip(b"\0").decode(),
+        index=message["index"],
+        name=str(message.get_attr("IFLA_IFNAME")),
         kind=kind,
-        up=bool(flags & _UP),
-        mtu=number_of(found.get(_MTU)),
-        mac=found.get(_ADDRESS, b""),
-        master=number_of(found.get(_MASTER)),
-        other=number_of(found.get(_LINK)),
-        other_namespace=struct.unpack("i", found.get(_LINK_NETNSID, b"\xff\xff\xff\xff"))[0],
-        learning=bool(number_of(port.get(_PORT_LEARNING))),
-        flooding=bool(number_of(port.get(_PORT_UNICAST_FLOOD))),
-        snooping=kind == "bridge" and bool(number_of(own.get(_BRIDGE_SNOOPING))),
-        alias=found.get(_ALIAS, b"").rstrip(b"\0").decode(errors="replace"),
+        up=bool(message["flags"] & IFF_UP),
+        mtu=message.get_attr("IFLA_MTU", 0),
+        mac=bytes.fromhex(message.get_attr("IFLA_ADDRESS", "").replace(":", "")),
+        master=message.get_attr("IFLA_MASTER", 0),
+        other=message.get_attr("IFLA_LINK", 0),
+        other_namespace=message.get_attr("IFLA_LINK_NETNSID", -1),
+        learning=bool(port.get_attr("IFLA_BRPORT_LEARNING")),
+        flooding=bool(port.get_attr("IFLA_BRPORT_UNICAST_FLOOD")),
+        snooping=bool(own.get_attr("IFLA_BR_MCAST_SNOOPING")),
+        alias=str(message.get_attr("IFLA_IFALIAS", "")),
         vxlan=_vxlan(own) if kind == "vxlan" else None,
     )
 
 
-def _vxlan(own: dict[int, bytes]) -> VxlanSettings:
+def _vxlan(own: Message) -> VxlanSettings:
+    group, local = own.get_attr("IFLA_VXLAN_GROUP"), own.get_attr("IFLA_VXLAN_LOCAL")
     return VxlanSettings(
-        vni=number_of(own.get(_VXLAN_ID)),
-        port=int.from_bytes(own.get(_VXLAN_PORT, b""), "big"),
-        proxy=bool(number_of(own.get(_VXLAN_PROXY))),
-        learning=bool(number_of(own.get(_VXLAN_LEARNING))),
-        group=own.get(_VXLAN_GROUP, b""),
-        local=own.get(_VXLAN_LOCAL, b""),
-        ttl=number_of(own.get(_VXLAN_TTL)),
-        metadata=bool(number_of(own.get(_VXLAN_METADATA))),
+        vni=own.get_attr("IFLA_VXLAN_ID", 0),
+        port=own.get_attr("IFLA_VXLAN_PORT", 0),
+        proxy=bool(own.get_attr("IFLA_VXLAN_PROXY")),
+        learning=bool(own.get_attr("IFLA_VXLAN_LEARNING")),
+        group=socket.inet_aton(group) if group else b"",
+        local=socket.inet_aton(local) if local else b"",
+        ttl=own.get_attr("IFLA_VXLAN_TTL", 0),
+        metadata=bool(own.get_attr("IFLA_VXLAN_COLLECT_METADATA")),
     )

@@ -35,7 +35,7 @@ from swarmlet.network.kernel.spec import (
     OverlayUnsupported,
     Repairs,
 )
-from swarmlet.network.rtnetlink import Change, RouteSocket
+from swarmlet.network.rtnetlink import RouteSocket
 
 # By default, all containers of the machine share 1,024 neighbour entries; beyond that, connections fail.
 # Docker's swarm mode sets the same limits.
@@ -295,8 +295,7 @@ class Overlays:
         own, host, paths = self._underlay, await self._opened(), self._paths
 
         def ask() -> None:
-            for vtep in vteps - paths.keys():
-                paths[vtep] = underlay.path_mtu(host.kernel, vtep)
+            paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
             if own is not None and own not in paths:
                 paths[own] = underlay.own_mtu(host.kernel, own)
 
@@ -347,7 +346,7 @@ def _try_devices() -> None:
     """Raises OverlayUnsupported for the first that the kernel does not have."""
     with Path("/proc/thread-self/ns/net").open() as own, RouteSocket() as kernel:
         vxlan = VxlanSettings(1, VXLAN_PORT, proxy=True)
-        tries: dict[str, Change] = {
+        tries = {
             "bridge": links.make_bridge(BRIDGE),
             "vxlan": links.make_vxlan(VXLAN, vxlan, DEVICE_MTU, own.fileno()),
             "veth": links.make_veth("veth0", DEVICE_MTU, "veth1", b"\x02\0\0\0\0\1", 1450, own.fileno(), 0),

@@ -30,7 +30,7 @@ from swarmlet.network.kernel.spec import (
     OverlayUnsupported,
     Repairs,
 )
-from swarmlet.network.rtnetlink import Change, Refusal, RouteSocket
+from swarmlet.network.rtnetlink import Call, Change, Refusal, RouteSocket
 
 _ROUNDS_MAX = 4
 _BRIDGE_SETTINGS = Path("/proc/sys/net/bridge")
@@ -127,7 +127,7 @@ class OverlayNetwork(LinkNamespace):
             if port is None:
                 port = self._make_port(name, mac, mtu)
             # Also for an existing pair: the call that made it may not have got this far.
-            settings = [
+            settings: list[Change | Call] = [
                 # So that users recognize it in `ip link`.
                 links.set_alias(port, f"{mac} {IPv4Address(_packed(mac)[2:])}"),
                 links.set_port(port, flooding=False),
@@ -283,10 +283,10 @@ class OverlayNetwork(LinkNamespace):
     def _other_end(self, name: str) -> Link | None:
         return self._host.call(lambda: links.find_link(self._host.kernel, name=name))
 
-    def _do(self, changes: Sequence[Change]) -> None:
+    def _do(self, changes: Sequence[Change | Call]) -> None:
         self._check(self.kernel.apply(changes))
 
-    def _do_on_host(self, changes: Sequence[Change]) -> None:
+    def _do_on_host(self, changes: Sequence[Change | Call]) -> None:
         self._check(self._host.call(lambda: self._host.kernel.apply(changes)))
 
     def _check(self, refusals: Sequence[Refusal]) -> None:

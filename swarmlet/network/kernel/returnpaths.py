@@ -18,12 +18,16 @@ import functools
 from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
+from socket import AF_INET
 from typing import NamedTuple
 
 import structlog
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE
+from pyroute2.netlink.rtnl.fibmsg import fibmsg
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.base import BalancerFailed
@@ -32,7 +36,7 @@ from swarmlet.network.balancer.refusals import netlink
 from swarmlet.network.balancer.ruletable import ElementKey, Elements, RuleTable, mac, number
 from swarmlet.network.kernel import namespaces
 from swarmlet.network.kernel.spec import mac_of
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.rtnetlink import RouteSocket, encode
 
 _CHAIN = "SWARMLET-RETURNS"
 RETURNS_TABLE = "swarmlet_returns"
@@ -49,9 +53,11 @@ _SOMEWHERE = "192.0.2.1"
 """From a network for documentation (RFC 5737): packets there take the default route."""
 _MAIN_TABLE = 254
 _SETTINGS = Path("/proc/sys/net/ipv4/conf")
-_IPV4 = b"\x02"
-# linux/fib_rules.h, linux/rtnetlink.h, linux/if_addr.h
-_RULE_HEADER_BYTES, _ROUTE_HEADER_BYTES, _ADDRESS_HEADER_BYTES = 12, 12, 8
+_DUMPS = {
+    RTM_GETRULE: encode(fibmsg, family=AF_INET),
+    RTM_GETROUTE: encode(rtmsg, family=AF_INET),
+    RTM_GETADDR: encode(ifaddrmsg, family=AF_INET),
+}
 _LOOSE = "2"
 """rp_filter: the task's own route to a client may lead through another interface."""
 
@@ -297,11 +303,7 @@ def _seen() -> frozenset[bytes]:
     """Rules, routes, addresses and rp_filter as the kernel shows them: quick to read and to compare."""
     try:
         with RouteSocket() as kernel:
-            dumped = [
-                *kernel.dump(RTM_GETRULE, _IPV4.ljust(_RULE_HEADER_BYTES, b"\0")),
-                *kernel.dump(RTM_GETROUTE, _IPV4.ljust(_ROUTE_HEADER_BYTES, b"\0")),
-                *kernel.dump(RTM_GETADDR, _IPV4.ljust(_ADDRESS_HEADER_BYTES, b"\0")),
-            ]
+            dumped = [each for kind, request in _DUMPS.items() for each in kernel.dump(kind, request)]
         dumped += [f"{each}{each.read_text()}".encode() for each in _SETTINGS.glob("*/rp_filter")]
     except OSError as error:
         raise BalancerFailed(f"cannot read the return routes to clients: {error}") from error

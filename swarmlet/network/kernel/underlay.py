@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable
+from functools import cache, partial
 from ipaddress import IPv4Address
+from socket import AF_INET
 
-from pyroute2.netlink.rtnl import RTM_GETROUTE
+from pyroute2.netlink.rtnl import RTM_GETROUTE, rt_type
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.network.balancer.base import Address
 from swarmlet.network.kernel.entries import list_addresses
 from swarmlet.network.kernel.links import find_link
-from swarmlet.network.rtnetlink import RouteSocket, attribute, attributes, number_of
+from swarmlet.network.rtnetlink import RouteSocket, decode, encode
 
 VXLAN_OVERHEAD = 50
 """Bytes of an Ethernet, an IPv4, a UDP and a VXLAN header."""
@@ -19,21 +21,21 @@ ENCRYPTION_OVERHEAD = 38
 """How many bytes ESP adds to a packet at most: header, IV, padding, trailer and check value."""
 MTU_UNKNOWN = 1500
 
-_ROUTE = struct.Struct("BBBBBBBBI")
-_AF_INET = 2
-_DST, _OIF, _METRICS, _METRIC_MTU, _LOCAL = 1, 4, 8, 2, 2
 
+def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Address, int | None]:
+    """The MTU of the route to each VTEP; None if there is none, or it ends here. Raises OSError."""
+    find = cache(partial(find_link, kernel))
 
-def path_mtu(kernel: RouteSocket, vtep: IPv4Address) -> int | None:
-    """The MTU of the route to a VTEP; None if there is none, or it ends here. Raises OSError."""
-    request = _ROUTE.pack(_AF_INET, 32, 0, 0, 0, 0, 0, 0, 0) + attribute(_DST, vtep.packed)
-    route = kernel.get(RTM_GETROUTE, request)
-    if route is None or _ROUTE.unpack_from(route)[7] == _LOCAL:
-        return None
-    found = attributes(route, _ROUTE.size)
-    device = find_link(kernel, index=number_of(found.get(_OIF)))
-    limits = [number_of(attributes(found.get(_METRICS, b"")).get(_METRIC_MTU)), device.mtu if device else 0]
-    return min((limit for limit in limits if limit), default=None)
+    def path_mtu(vtep: IPv4Address) -> int | None:
+        found = kernel.get(RTM_GETROUTE, encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32))
+        route = None if found is None else decode(rtmsg, found)
+        if route is None or route["type"] == rt_type["local"]:
+            return None
+        device = find(index=route.get_attr("RTA_OIF", 0))
+        limits = [route.get_nested("RTA_METRICS", "RTAX_MTU"), device.mtu if device else 0]
+        return min((limit for limit in limits if limit), default=None)
+
+    return {vtep: path_mtu(vtep) for vtep in vteps}
 
 
 def own_mtu(kernel: RouteSocket, address: Address) -> int | None:

@@ -1,16 +1,19 @@
 """IPsec's states and policies of encrypted overlays, as values and as changes.
 
-The layouts and numbers are from linux/xfrm.h. Keys reach the kernel by netlink only, so that no process list
-ever shows one. This module sends nothing but dump requests.
+pyroute2 has no message classes for them, so they are defined here, after linux/xfrm.h. Keys reach the kernel
+by netlink only, so that no process list ever shows one. This module sends nothing but dump requests.
 """
 
 from __future__ import annotations
 
-import struct
+import errno
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
+from socket import AF_INET, IPPROTO_ESP, IPPROTO_UDP
 
-from swarmlet.network.rtnetlink import Change, RouteSocket, attribute, attributes, number_of
+from pyroute2.netlink import nla, nlmsg
+
+from swarmlet.network.rtnetlink import Change, Message, RouteSocket, decode, encode
 
 NETLINK_XFRM = 6
 
@@ -25,29 +28,103 @@ PACKETS_MAX = (1 << 32) - 1
 
 _NEW_STATE, _REMOVE_STATE, _GET_STATE = 0x10, 0x11, 0x12
 _REMOVE_POLICY, _GET_POLICY, _SET_POLICY = 0x14, 0x15, 0x19
-_TEMPLATES, _REPLAY, _AEAD = 5, 10, 18
-_AF_INET, _ESP, _UDP = 2, 50, 17
 _IN, _OUT = 0, 1
 _ALLOW = _TRANSPORT = 0
-_ESRCH, _ENOENT = 3, 2
 # Lower ones go first; those of IPsec daemons have six digits.
 _PRIORITY = 1000
-_UNLIMITED = (1 << 64) - 1
+_NEVER_ENDS = ((1 << 64) - 1,) * 4 + (0,) * 4
+_ANY_ALGORITHMS = (0xFFFFFFFF,) * 3
+_KEY_AT = 76
+_TEMPLATE_BYTES = 68
 
-_SELECTOR = struct.Struct("=16s16s4sHHHBBB3xiI")
-_ID = struct.Struct("=16s4sB3x")
-_LIFETIME = struct.Struct("=4Q4Q")
-_NEVER_ENDS = _LIFETIME.pack(*[_UNLIMITED] * 4, *[0] * 4)
-_USED = bytes(32)
-_STATE_REST = struct.Struct("=12xIIHBBB7x")
-_STATE_ID = struct.Struct("=16s4sHBx")
-_POLICY_REST = struct.Struct("=IIBBBB4x")
-_POLICY_ID = struct.Struct("=IB3x")
-_TEMPLATE = struct.Struct("=16s4sB3xHxx16sIBBBxIII")
-_AEAD_HEADER = struct.Struct("=64sII")
-_SADDR_AT = _SELECTOR.size + _ID.size
-_STATE_REST_AT = _SADDR_AT + 16 + len(_NEVER_ENDS) + len(_USED)
-_POLICY_REST_AT = _SELECTOR.size + len(_NEVER_ENDS) + len(_USED)
+# Fields that several messages have. An IPv4 address takes the place of an IPv6 address.
+_ID = (("daddr", "4s"), ("__pad", "12x"), ("spi", ">I"))
+_LIFETIME = (("limits", "=8Q"), ("__used", "32x"))
+_SELECTOR = (
+    ("addresses", "32s"),
+    ("dport", ">H"),
+    ("dport_mask", "H"),
+    ("sport_and_mask", "I"),
+    ("family", "H"),
+    ("prefix_lengths", "H"),
+    ("proto", "B"),
+    ("__pad", "3x"),
+    ("ifindex", "i"),
+    ("user", "I"),
+)
+
+
+class StateInfo(nlmsg):  # type: ignore[misc]
+    """xfrm_usersa_info."""
+
+    fields = (
+        ("__selector", "56x"),
+        *_ID,
+        ("proto", "B"),
+        ("__pad", "3x"),
+        ("saddr", "4s"),
+        ("__pad", "12x"),
+        *_LIFETIME,
+        ("__statistics", "16x"),
+        ("reqid", "I"),
+        ("family", "H"),
+        ("mode", "B"),
+        ("__pad", "9x"),
+    )
+    nla_map = ((10, "XFRMA_REPLAY_VAL", "Replay"), (18, "XFRMA_ALG_AEAD", "Aead"))
+
+    class Replay(nla):  # type: ignore[misc]
+        fields = (("oseq", "I"),)
+
+    class Aead(nla):  # type: ignore[misc]
+        fields = (("name", "64s"), ("key_bits", "I"), ("check_bits", "I"), ("key", "s"))
+
+        def decode(self) -> None:
+            super().decode()
+            # The key takes the rest of the attribute; pyroute2 reads one byte of such a field.
+            self["key"] = self.data[self.offset + _KEY_AT : self.offset + self.length]
+
+
+class StateId(nlmsg):  # type: ignore[misc]
+    """xfrm_usersa_id."""
+
+    fields = (*_ID, ("family", "H"), ("proto", "B"))
+
+
+class PolicyInfo(nlmsg):  # type: ignore[misc]
+    """xfrm_userpolicy_info."""
+
+    fields = (
+        *_SELECTOR,
+        *_LIFETIME,
+        ("priority", "I"),
+        ("index", "I"),
+        ("dir", "B"),
+        ("action", "B"),
+        ("__pad", "6x"),
+    )
+    nla_map = ((5, "XFRMA_TMPL", "Template"),)
+
+    class Template(nla):  # type: ignore[misc]
+        fields = (
+            ("__id", "20x"),
+            ("proto", "B"),
+            ("__pad", "3x"),
+            ("family", "H"),
+            ("__saddr", "18x"),
+            ("reqid", "I"),
+            ("mode", "B"),
+            ("share", "B"),
+            ("optional", "B"),
+            ("__pad", "x"),
+            ("algorithms", "3I"),
+        )
+
+
+class PolicyId(nlmsg):  # type: ignore[misc]
+    """xfrm_userpolicy_id."""
+
+    fields = (*_SELECTOR, ("index", "I"), ("dir", "B"))
 
 
 @dataclass(frozen=True)
@@ -86,93 +163,68 @@ def list_states(kernel: RouteSocket) -> list[State]:
 
 def list_policies(kernel: RouteSocket) -> list[tuple[Policy, bool]]:
     """Our policies, each with whether it is as intended. Raises OSError."""
-    found = (_policy(data) for data in kernel.dump(_GET_POLICY, b""))
+    found = (_policy(decode(PolicyInfo, data)) for data in kernel.dump(_GET_POLICY, b""))
     return [policy for policy in found if policy is not None]
 
 
 def add_state(state: State) -> Change:
-    aead = _AEAD_HEADER.pack(ALGORITHM.encode(), len(state.key) * 8, CHECK_BITS) + state.key
-    payload = b"".join(
-        (
-            bytes(_SELECTOR.size),
-            _ID.pack(state.destination.packed, _spi(state), _ESP),
-            state.source.packed.ljust(16, b"\0"),
-            _NEVER_ENDS,
-            _USED,
-            _STATE_REST.pack(0, REQUEST_ID, _AF_INET, _TRANSPORT, 0, 0),
-            attribute(_AEAD, aead),
-        )
-    )
+    aead = {"name": ALGORITHM, "key_bits": len(state.key) * 8, "check_bits": CHECK_BITS, "key": state.key}
+    settings = {"saddr": state.source.packed, "limits": _NEVER_ENDS, "reqid": REQUEST_ID, "mode": _TRANSPORT}
+    payload = encode(StateInfo, {"XFRMA_ALG_AEAD": aead}, **_id(state), **settings)
     return Change(_NEW_STATE, 0, payload, f"adding the key for {state}")
 
 
 def remove_state(state: State) -> Change:
-    payload = _STATE_ID.pack(state.destination.packed, _spi(state), _AF_INET, _ESP)
-    return Change(_REMOVE_STATE, 0, payload, f"removing the key for {state}", tolerated=_ESRCH)
+    return Change(
+        _REMOVE_STATE, 0, encode(StateId, **_id(state)), f"removing the key for {state}", errno.ESRCH
+    )
 
 
 def set_policy(policy: Policy) -> Change:
-    template = _TEMPLATE.pack(b"", b"", _ESP, _AF_INET, b"", REQUEST_ID, _TRANSPORT, 0, 0, *[0xFFFFFFFF] * 3)
-    payload = b"".join(
-        (
-            _selector(policy),
-            _NEVER_ENDS,
-            _USED,
-            _POLICY_REST.pack(_PRIORITY, 0, _direction(policy), _ALLOW, 0, 0),
-            attribute(_TEMPLATES, template),
-        )
-    )
+    template = {"proto": IPPROTO_ESP, "family": AF_INET, "reqid": REQUEST_ID, "algorithms": _ANY_ALGORITHMS}
+    settings = {"limits": _NEVER_ENDS, "priority": _PRIORITY, "action": _ALLOW}
+    payload = encode(PolicyInfo, {"XFRMA_TMPL": template}, **_selector(policy), **settings)
     return Change(_SET_POLICY, 0, payload, f"requiring encryption of {policy}")
 
 
 def remove_policy(policy: Policy) -> Change:
-    payload = _selector(policy) + _POLICY_ID.pack(0, _direction(policy))
     what = f"no longer requiring encryption of {policy}"
-    return Change(_REMOVE_POLICY, 0, payload, what, tolerated=_ENOENT)
+    return Change(_REMOVE_POLICY, 0, encode(PolicyId, **_selector(policy)), what, errno.ENOENT)
 
 
 def read_state(data: bytes) -> State | None:
     """Reads a state from a message that lists or adds it; None if it is not ours."""
-    _, request_id, family, mode, _, _ = _STATE_REST.unpack_from(data, _STATE_REST_AT)
-    destination, spi, protocol = _ID.unpack_from(data, _SELECTOR.size)
-    if request_id != REQUEST_ID or family != _AF_INET or protocol != _ESP:
+    found = decode(StateInfo, data)
+    if (found["reqid"], found["family"], found["proto"]) != (REQUEST_ID, AF_INET, IPPROTO_ESP):
         return None
-    told = attributes(data, _STATE_REST_AT + _STATE_REST.size)
-    aead = told.get(_AEAD, b"")
-    key = b""
-    if len(aead) >= _AEAD_HEADER.size and mode == _TRANSPORT:
-        name, bits, check_bits = _AEAD_HEADER.unpack_from(aead)
-        if name.rstrip(b"\0").decode() == ALGORITHM and check_bits == CHECK_BITS:
-            key = aead[_AEAD_HEADER.size : _AEAD_HEADER.size + bits // 8]
-    source = IPv4Address(data[_SADDR_AT : _SADDR_AT + 4])
-    sent = number_of(told.get(_REPLAY, b"")[:4])
-    return State(source, IPv4Address(destination[:4]), int.from_bytes(spi, "big"), key, sent)
+    aead, replay = found.get_attr("XFRMA_ALG_AEAD"), found.get_attr("XFRMA_REPLAY_VAL")
+    is_right = (
+        aead is not None
+        and found["mode"] == _TRANSPORT
+        and (aead["name"].rstrip(b"\0"), aead["check_bits"]) == (ALGORITHM.encode(), CHECK_BITS)
+    )
+    key = aead["key"][: aead["key_bits"] // 8] if is_right else b""
+    sent = 0 if replay is None else replay["oseq"]
+    return State(IPv4Address(found["saddr"]), IPv4Address(found["daddr"]), found["spi"], key, sent)
 
 
-def _policy(data: bytes) -> tuple[Policy, bool] | None:
-    template = attributes(data, _POLICY_REST_AT + _POLICY_REST.size).get(_TEMPLATES, b"")
-    if len(template) != _TEMPLATE.size:
+def _policy(found: Message) -> tuple[Policy, bool] | None:
+    template = found.get_attr("XFRMA_TMPL")
+    if template is None or template.length != _TEMPLATE_BYTES or template["reqid"] != REQUEST_ID:
         return None
-    _, _, protocol, _, _, request_id, mode, _, optional, *_ = _TEMPLATE.unpack(template)
-    if request_id != REQUEST_ID:
+    policy = Policy(found["dir"] == _OUT, found["dport"])
+    if any(found[name] != value for name, value in _selector(policy).items()):
         return None
-    priority, _, direction, action, _, _ = _POLICY_REST.unpack_from(data, _POLICY_REST_AT)
-    port = int.from_bytes(data[32:34], "big")
-    policy = Policy(direction == _OUT, port)
-    if direction not in (_IN, _OUT) or data[: _SELECTOR.size] != _selector(policy):
-        return None
-    is_right = (priority, action, protocol, mode, optional) == (_PRIORITY, _ALLOW, _ESP, _TRANSPORT, 0)
-    return policy, is_right
+    settings = found["priority"], found["action"], template["proto"], template["mode"], template["optional"]
+    return policy, settings == (_PRIORITY, _ALLOW, IPPROTO_ESP, _TRANSPORT, 0)
 
 
-def _selector(policy: Policy) -> bytes:
-    ports = policy.port.to_bytes(2, "big") + b"\xff\xff"
-    return _SELECTOR.pack(b"", b"", ports, 0, 0, _AF_INET, 0, 0, _UDP, 0, 0)
+def _id(state: State) -> dict[str, object]:
+    return {"daddr": state.destination.packed, "spi": state.spi, "family": AF_INET, "proto": IPPROTO_ESP}
 
 
-def _direction(policy: Policy) -> int:
-    return _OUT if policy.outgoing else _IN
-
-
-def _spi(state: State) -> bytes:
-    return state.spi.to_bytes(4, "big")
+def _selector(policy: Policy) -> dict[str, object]:
+    """The fields that identify a policy."""
+    anything = {"addresses": bytes(32), "prefix_lengths": 0, "sport_and_mask": 0, "ifindex": 0, "user": 0}
+    to_port = {"family": AF_INET, "proto": IPPROTO_UDP, "dport": policy.port, "dport_mask": 0xFFFF}
+    return anything | to_port | {"dir": _OUT if policy.outgoing else _IN}

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from pyroute2.netlink.nfnetlink.nfctsocket import nfct_msg
 
 from swarmlet.network.balancer import flows
-from swarmlet.network.rtnetlink import Change, Refusal, attribute, nested, u8
+from swarmlet.network.rtnetlink import Change, Refusal, decode, encode, nested
 
-CLIENT = "192.0.2.7"
+CLIENT, CLIENT6 = "192.0.2.7", "2001:db8::7"
 
 
 class Flow(NamedTuple):
@@ -26,12 +27,11 @@ class Flow(NamedTuple):
     client_port: int = 40000
 
     @property
-    def original(self) -> bytes:
-        return _side(1, (CLIENT, self.client_port), (self.asked, self.port))
-
-    @property
     def entry(self) -> bytes:
-        return self.original + _side(2, (self.answering, self.answering_port), (CLIENT, self.client_port))
+        client = CLIENT if ip_address(self.asked).version == 4 else CLIENT6, self.client_port
+        original = _side(client, (self.asked, self.port))
+        reply = _side((self.answering, self.answering_port), client)
+        return encode(nfct_msg, {"CTA_TUPLE_ORIG": original, "CTA_TUPLE_REPLY": reply})
 
 
 class Conntrack:
@@ -54,19 +54,22 @@ class Conntrack:
 
     def dump(self, kind: int, payload: bytes) -> list[bytes]:
         version = {socket.AF_INET: 4, socket.AF_INET6: 6}[socket.AddressFamily(payload[0])]
-        return [payload[:4] + flow.entry for flow in self.there if ip_address(flow.asked).version == version]
+        return [flow.entry for flow in self.there if ip_address(flow.asked).version == version]
 
     def apply(self, changes: Sequence[Change]) -> list[Refusal]:
-        gone = {change.payload[4:] for change in changes}
-        self.there = {flow for flow in self.there if flow.original not in gone}
+        gone = [_original(change.payload) for change in changes]
+        self.there = {flow for flow in self.there if _original(flow.entry) not in gone}
         return []
 
 
-def _side(number: int, sender: tuple[str, int], receiver: tuple[str, int]) -> bytes:
+def _original(payload: bytes) -> object:
+    return decode(nfct_msg, payload).get_attr("CTA_TUPLE_ORIG").dump()
+
+
+def _side(sender: tuple[str, int], receiver: tuple[str, int]) -> object:
     """An attribute with both ends of one direction."""
-    addresses, ports = [], []
-    for place, (address, port) in enumerate((sender, receiver)):
-        packed = ip_address(address).packed
-        addresses.append(attribute((1 if len(packed) == 4 else 3) + place, packed))
-        ports.append(attribute(2 + place, port.to_bytes(2, "big")))
-    return nested(number, nested(1, *addresses), nested(2, u8(1, socket.IPPROTO_UDP), *ports))
+    addresses, ports = {}, {"CTA_PROTO_NUM": socket.IPPROTO_UDP}
+    for end, (address, port) in (("SRC", sender), ("DST", receiver)):
+        addresses[f"CTA_IP_V{ip_address(address).version}_{end}"] = address
+        ports[f"CTA_PROTO_{end}_PORT"] = port
+    return nested({"CTA_TUPLE_IP": nested(addresses), "CTA_TUPLE_PROTO": nested(ports)})
