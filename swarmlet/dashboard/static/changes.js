@@ -110,11 +110,14 @@ export const restart = (service) =>
 export const rebalance = (service) =>
   simple("rebalance", "service", service, `Rebalance ${service.name}`, "Tasks move from nodes that have more of them to nodes that have fewer, one after the other.");
 
+const DURATION = /(Delay|Monitor|Window|Interval|Timeout|Period)$/;
+
 /** A line for each value in Docker's JSON, and for each item of a list whose order does not matter. */
 function settings(value, path = []) {
   const isList = Array.isArray(value);
   if (value && typeof value === "object" && !isList) return Object.entries(value).flatMap(([name, item]) => settings(item, [...path, name]));
   const name = path.join(".").replace(/^TaskTemplate\.(ContainerSpec\.)?/, "");
+  if (typeof value === "number" && DURATION.test(name)) return [`${name}: ${value / 1e9} s`];
   const items = isList && !/(Command|Args|Test)$/.test(name) ? value : [value];
   return items.map((item) => `${name}: ${typeof item === "string" ? item : JSON.stringify(item)}`);
 }

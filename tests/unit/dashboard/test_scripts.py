@@ -76,6 +76,7 @@ def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
     script = """
         const spec = (Env, Placement) => ({ TaskTemplate: { ContainerSpec: { Env }, Placement } });
         const Spec = spec(["A=1", "B=new"], { Constraints: ["node.labels.db==here"] });
+        Spec.UpdateConfig = { Delay: 5e9 };
         const found = { Spec, PreviousSpec: spec(["A=1", "B=old"], {}) };
         globalThis.fetch = async () => ({ ok: true, json: async () => found });
         const changes = await import("./static/changes.js");
@@ -87,6 +88,7 @@ def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
         ["-", "Env: B=new"],
         ["+", "Env: B=old"],
         ["-", "Placement.Constraints: node.labels.db==here"],
+        ["-", "UpdateConfig.Delay: 5 s"],
     ]
 
 
