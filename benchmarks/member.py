@@ -167,9 +167,9 @@ class Member:
     async def fold(self) -> dict[str, Any]:
         """A snapshot, and a journal without what it covers."""
         before = self.node.core._snapshot_index
-        self.node.set_snapshot_interval(1)
+        self.node.configure(pb.RaftConfig(snapshot_interval=1))
         await self._until(lambda: self.node.core._snapshot_index > before)
-        self.node.set_snapshot_interval(0)
+        self.node.configure(pb.RaftConfig())
         await self._until(
             lambda: not (self.node._files.journal.may_shrink or self.node._carrier._background.tasks)
         )

@@ -36,6 +36,11 @@ _availability_flag = click.option(
     metavar="string",
     help='Availability of the node ("active", "pause", "drain") (default "active")',
 )
+_listen_flag = click.option(
+    "--listen-addr",
+    metavar="node-addr",
+    help='Listen address (format: "<ip|interface>[:port]") (default: that of the daemon)',
+)
 
 
 @click.group("swarm", cls=Group)
@@ -75,6 +80,7 @@ def swarm() -> None:
 @click.option(
     "--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots (default 10000)"
 )
+@_listen_flag
 @click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
 @click.option("--ca-cert", metavar="pem-file", help="Path to the PEM-formatted root CA certificate to use")
 @click.option("--ca-key", metavar="pem-file", help="Path to the PEM-formatted root CA key to use")
@@ -84,15 +90,11 @@ def init(
     options: GlobalOptions, /, advertise_addr: str | None, force_new_cluster: bool, **given: Any
 ) -> None:
     """Initialize a swarm"""
-    if force_new_cluster and any(value not in (None, ()) for value in given.values()):
-        raise CliError(
-            "--force-new-cluster keeps the settings of the cluster and of this node: the only other flag it "
-            'accepts is --advertise-addr; use "swarmlet swarm update" afterwards'
-        )
     certificate, key = read_root(given["ca_cert"], given["ca_key"])
     request = pb.SwarmInitRequest(
         advertise_addr=advertise_addr or "",
-        availability=availability_of(given["availability"] or "active"),
+        listen_addr=given["listen_addr"],
+        availability=availability_of(given["availability"]) if given["availability"] else None,
         force_new_cluster=force_new_cluster,
         cert_expiry_ns=given["cert_expiry"],
         dispatcher_heartbeat_ns=given["dispatcher_heartbeat"],
@@ -131,6 +133,7 @@ def _print_join_command(role: str, token: str, address: str) -> None:
 @swarm.command("join", usage="[OPTIONS] HOST:PORT")
 @advertise_flag
 @_availability_flag
+@_listen_flag
 @click.option(
     "--token",
     metavar="string",
@@ -145,6 +148,7 @@ def join(
     args: tuple[str, ...],
     advertise_addr: str | None,
     availability: str | None,
+    listen_addr: str | None,
     token: str | None,
     token_file: str | None,
 ) -> None:
@@ -154,6 +158,7 @@ def join(
     request = pb.SwarmJoinRequest(
         token=_token(token, token_file),
         remote_address=args[0],
+        listen_addr=listen_addr or "",
         advertise_addr=advertise_addr or "",
         availability=availability_of(availability or "active"),
     )

@@ -13,6 +13,7 @@ from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.part import Part
 from swarmlet.control.privileges import validate_allowed
 from swarmlet.control.volumes import require_claims
+from swarmlet.raft.engine import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -37,6 +38,7 @@ class Clusters(Part):
             if request.HasField("spec"):
                 if request.spec.orchestration.pin_volumes:
                     require_claims(transaction.view)
+                validate_cluster_changes(request.spec, current.spec)
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
             root_pem = current.root_ca.certificate_pem
@@ -89,6 +91,23 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
     validate_allowed(list(spec.allowed_privileges))
     if spec.name != DEFAULT_NAME:
         raise InvalidArgument("modification of cluster name is not allowed")
+
+
+def validate_cluster_changes(spec: pb.ClusterSpec, before: pb.ClusterSpec) -> None:
+    """Raises InvalidArgument. What earlier versions have stored may stay, so that other updates work."""
+    if spec.ca_config.external_cas and spec.ca_config.external_cas != before.ca_config.external_cas:
+        raise InvalidArgument(
+            "external CAs are not implemented by swarmlet: the managers sign all certificates; to use your "
+            'own root, run "swarmlet swarm ca --rotate --ca-cert FILE --ca-key FILE"'
+        )
+    for name, field, most in (
+        ("ElectionTick", "election_tick", ELECTION_TICKS_MAX),
+        ("HeartbeatTick", "heartbeat_tick", HEARTBEAT_TICKS_MAX),
+        ("LogEntriesForSlowFollowers", "log_entries_for_slow_followers", ENTRIES_FOR_TRANSFERS_MAX),
+    ):
+        value = getattr(spec.raft, field)
+        if value != getattr(before.raft, field) and not 0 <= value <= most:
+            raise InvalidArgument(f"{name} must be between 0 (the default) and {most}")
 
 
 def _follow_ca_config(cluster: pb.Cluster, *, now: datetime, token_rng: random.Random) -> None:

@@ -27,7 +27,7 @@ from swarmlet.control.clusters import (
     the_cluster,
     validate_cluster_spec,
 )
-from swarmlet.raft.engine import RaftSettings
+from swarmlet.raft.engine import ELECTION_TICKS, RaftSettings
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 
@@ -183,10 +183,9 @@ def initial_spec(
     )
     spec.raft.snapshot_interval = options.snapshot_interval or SNAPSHOT_INTERVAL
     spec.raft.keep_old_snapshots = options.max_snapshots
-    # Only shown to Docker's clients: a tick is the pause between heartbeats, and nothing here uses it.
     settings = RaftSettings()
     spec.raft.heartbeat_tick = 1
-    spec.raft.election_tick = round(settings.election_seconds_max / settings.heartbeat_seconds)
+    spec.raft.election_tick = ELECTION_TICKS
     spec.raft.log_entries_for_slow_followers = settings.slow_follower_entries
     validate_cluster_spec(spec, cert_expiry_min=cert_expiry_min)
     return spec

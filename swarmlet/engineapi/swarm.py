@@ -7,10 +7,10 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import host_of
+from swarmlet.api.addresses import DEFAULT_PORT, host_of
 from swarmlet.api.dockerjson import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.control.clusters import DEFAULT_NAME
+from swarmlet.control.clusters import DEFAULT_NAME, validate_cluster_changes, validate_cluster_spec
 from swarmlet.engineapi.answers import answer, done
 from swarmlet.engineapi.asked import flag, json_of, object_version, strict_flag
 from swarmlet.engineapi.node import control_of, node_of
@@ -30,12 +30,24 @@ async def update(request: web.Request) -> web.Response:
         spec=_cluster_spec(await json_of(request)),
     )
     current = (await control.get_cluster(pb.GetClusterRequest())).cluster.spec
+    _check_own_settings(asked.spec, current)
     # Docker's clients do not know these, and leave them out of what they send back.
     asked.spec.allowed_privileges[:] = current.allowed_privileges
     asked.spec.orchestration.rebalance = current.orchestration.rebalance
     asked.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
     await control.update_cluster(asked)
     return done()
+
+
+def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
+    wanted, present = spec.orchestration, current.orchestration
+    for name, flag_name, is_changed in (
+        ("AllowedPrivileges", "--allow", spec.allowed_privileges not in ([], current.allowed_privileges)),
+        ("Rebalance", "--rebalance", wanted.rebalance and not present.rebalance),
+        ("PinVolumes", "--pin-volumes", wanted.pin_volumes and not present.pin_volumes),
+    ):
+        if is_changed:
+            raise InvalidArgument(f'{name} can only be changed with "swarmlet swarm update {flag_name}"')
 
 
 async def unlock_key(request: web.Request) -> web.Response:
@@ -52,9 +64,11 @@ async def init(request: web.Request) -> web.Response:
     )
     asked = pb.SwarmInitRequest(
         advertise_addr=_text(given, "AdvertiseAddr"),
-        availability=_availability(given),
+        listen_addr=_listen_address(given),
+        availability=_availability(given) if given.get("Availability") else None,
         force_new_cluster=given.get("ForceNewCluster") is True,
-        auto_lock=spec.encryption_config.auto_lock_managers or given.get("AutoLockManagers") is True,
+        # Clients send false also if their user has said nothing, which must not unlock a swarm.
+        auto_lock=spec.encryption_config.auto_lock_managers or given.get("AutoLockManagers") is True or None,
         cert_expiry_ns=spec.ca_config.node_cert_expiry_ns,
         dispatcher_heartbeat_ns=spec.dispatcher.heartbeat_period_ns,
         snapshot_interval=spec.raft.snapshot_interval,
@@ -66,13 +80,17 @@ async def init(request: web.Request) -> web.Response:
     if spec.orchestration.HasField("task_history_retention_limit"):
         asked.task_history_limit = spec.orchestration.task_history_retention_limit
     node = node_of(request)
+    if asked.force_new_cluster:
+        # Before the other managers lose their votes.
+        validate_cluster_spec(spec)
+        validate_cluster_changes(spec, pb.ClusterSpec())
     made = await node.init(asked)
-    if not asked.force_new_cluster:
-        try:
-            await _complete(request, spec)
-        except BaseException:
+    try:
+        await _complete(request, spec)
+    except BaseException:
+        if not asked.force_new_cluster:
             await node.leave(pb.SwarmLeaveRequest(force=True))
-            raise
+        raise
     return answer(made.node_id)
 
 
@@ -103,6 +121,7 @@ async def join(request: web.Request) -> web.Response:
         raise InvalidArgument("at least 1 RemoteAddr is required to join")
     asked = pb.SwarmJoinRequest(
         token=_text(given, "JoinToken"),
+        listen_addr=_listen_address(given),
         advertise_addr=_text(given, "AdvertiseAddr"),
         availability=_availability(given),
     )
@@ -135,8 +154,13 @@ async def unlock(request: web.Request) -> web.Response:
     return done()
 
 
+def _listen_address(given: dict[str, Any]) -> str:
+    """Empty for what clients send if their user has said nothing: the daemon's own address applies then."""
+    address = _text(given, "ListenAddr")
+    return "" if address in ("0.0.0.0", f"0.0.0.0:{DEFAULT_PORT}") else address
+
+
 def _check_addresses(given: dict[str, Any]) -> None:
-    """The daemon listens where it was told at its start, whatever ListenAddr says."""
     apart = _text(given, "DataPathAddr")
     if apart and apart != host_of(_text(given, "AdvertiseAddr")):
         raise InvalidArgument(

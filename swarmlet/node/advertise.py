@@ -47,6 +47,23 @@ def advertise_address(requested: str, listen_addr: str) -> str:
     return join_address(candidates[0][1], port)
 
 
+def requested_listen_address(requested: str, config: DaemonConfig) -> str:
+    """The IP:PORT for the --listen-addr of a command, which may name an interface. Raises InvalidArgument."""
+    _, port = split_address(config.listen_addr)
+    try:
+        host, port = split_address(requested, port)
+        ipaddress.ip_address(host)
+    except (InvalidArgument, ValueError):
+        return _address_of_interface(requested, port, "listen") if requested else config.listen_addr
+    return join_address(host, port)
+
+
+def listen_address(membership: Membership, config: DaemonConfig) -> str:
+    """Where this node listens while it is a manager."""
+    is_chosen = membership.listen_addr and membership.listen_beside == config.listen_addr
+    return membership.listen_addr if is_chosen else config.listen_addr
+
+
 def address_from_here(address: str, advertised: str, listen_addr: str) -> str:
     """The address at which this node calls the manager at `address`; for itself, its own listener.
 
@@ -81,7 +98,7 @@ def at_its_address(membership: Membership, config: DaemonConfig) -> Membership:
     if membership.chosen_beside == config.advertise_addr:
         return membership
     try:
-        address = advertise_address(config.advertise_addr, config.listen_addr)
+        address = advertise_address(config.advertise_addr, listen_address(membership, config))
     except InvalidArgument:
         if config.advertise_addr:
             raise
@@ -93,7 +110,7 @@ def at_its_address(membership: Membership, config: DaemonConfig) -> Membership:
     return replace(membership, advertise_addr=address, managers=managers, chosen_beside=None)
 
 
-def _address_of_interface(requested: str, port: int) -> str:
+def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:
     """`requested` is an interface, whose name may have a colon, or INTERFACE:PORT."""
     # The first address of each interface.
     found = dict(reversed([*_ipv4_addresses()]))
@@ -104,7 +121,7 @@ def _address_of_interface(requested: str, port: int) -> str:
         with suppress(InvalidArgument):
             return join_address(*split_address(f"{found[name]}:{own_port}"))
     raise InvalidArgument(
-        "advertise address must be a non-zero IP address or network interface (with optional port number)"
+        f"{kind} address must be a non-zero IP address or network interface (with optional port number)"
     )
 
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -21,7 +21,12 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.background import Background, to_the_end
-from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.errors import (
+    FailedPrecondition,
+    SwarmletError,
+    Unavailable,
+    UnknownOutcome,
+)
 from swarmlet.api.ids import new_id
 from swarmlet.api.ttrpc.server import Server
 from swarmlet.ca import unlockkey
@@ -29,16 +34,28 @@ from swarmlet.ca.bootstrap import join
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.absent import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
-from swarmlet.control.initial import write_initial_cluster
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.node import eventloop
-from swarmlet.node.advertise import advertise_address, at_its_address, nobody_there
+from swarmlet.node.advertise import (
+    advertise_address,
+    at_its_address,
+    listen_address,
+    nobody_there,
+    requested_listen_address,
+)
 from swarmlet.node.cautions import lone_manager_warnings, manager_leave_warning
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.disaster import backup, found_from_backup, make_group_of_one, received, restored_store
 from swarmlet.node.dockerclients import serve_docker_clients
 from swarmlet.node.failure import forget_failure, note_failure, reason_of
-from swarmlet.node.founding import first_manager, root_for, until_usable
+from swarmlet.node.founding import (
+    apply_settings,
+    check_forced,
+    first_manager,
+    found_cluster,
+    founded,
+    root_for,
+)
 from swarmlet.node.keys import Locked
 from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
@@ -57,15 +74,12 @@ from swarmlet.raft.node import bootstrap
 from swarmlet.runtime import memory_notes
 from swarmlet.runtime.base import Runtime
 
-LEADER_SECONDS = 20.0
 ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "swarmlet swarm leave" '
     "to leave this swarm and join another one."
 )
 
 NOT_PART_OF_A_SWARM = "This node is not part of a swarm"
-
-Founded = TypeVar("Founded", pb.SwarmInitResponse, pb.RestoreResponse)
 
 log = structlog.get_logger(__name__)
 
@@ -228,15 +242,16 @@ class Daemon:
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         """Creates a new swarm with this node as its first manager."""
         if request.force_new_cluster:
-            return await self._changing.see_through(self._make_alone(request.advertise_addr))
+            return await self._changing.see_through(self._make_alone(request))
         async with self._outside_a_swarm():
-            address = self._advertise(request.advertise_addr)
+            listen = requested_listen_address(request.listen_addr, self._config)
+            address = self._advertise(request.advertise_addr, listen)
             choice = await decide(self._config)
             root = root_for(request, self._config, self._now())
             identity = await asyncio.to_thread(
                 first_manager, root, new_id(self._rng), request.cert_expiry_ns, self._now(), self._rng
             )
-            membership = self._membership(identity, address, (address,), request.advertise_addr)
+            membership = self._membership(identity, address, (address,), request.advertise_addr, listen)
             lock = pb.ManagerLock()
             if request.auto_lock:
                 lock.unlock_key = unlockkey.generate(random.SystemRandom())
@@ -245,39 +260,20 @@ class Daemon:
                 bootstrap(files, pb.RaftMember(node_id=identity.node_id, address=address))
                 files.journal.close()
                 swarm = await self._enter(identity, membership, vault)
-                await self._found_cluster(swarm, root, request, lock)
-                response = await self._founded(swarm, pb.SwarmInitResponse)
+                await found_cluster(swarm, root, request, lock, self._config)
+                response = await founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
                 response.warnings.append(nobody_there(address))
             response.runtime_note = sentence(choice)
             return response
 
-    async def _found_cluster(
-        self, swarm: SwarmNode, root: RootCA, request: pb.SwarmInitRequest, lock: pb.ManagerLock
-    ) -> None:
-        manager = swarm.manager
-        assert manager is not None
-        await manager.wait_until_leading(LEADER_SECONDS)
-        await write_initial_cluster(
-            manager.store,
-            root_ca=root,
-            cluster_id=swarm.identity.cluster_id,
-            node_id=swarm.identity.node_id,
-            hostname=self._config.hostname,
-            address=swarm.membership.advertise_addr,
-            options=request,
-            rng=random.SystemRandom(),
-            cert_expiry_min=self._config.cert_expiry_min,
-            unlock_key=lock.unlock_key,
-        )
-        await until_usable(manager.store, swarm.identity.node_id)
-
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
         """Joins an existing swarm in the role that the token gives."""
         async with self._outside_a_swarm():
             choice = await decide(self._config)
+            listen = requested_listen_address(request.listen_addr, self._config)
             try:
-                advertised = self._advertise(request.advertise_addr)
+                advertised = self._advertise(request.advertise_addr, listen)
             except SwarmletError:
                 if request.advertise_addr or self._config.advertise_addr:
                     raise
@@ -290,10 +286,10 @@ class Daemon:
                 hostname=self._config.hostname,
                 advertise_address=advertised,
             )
-            _, port = split_address(self._config.listen_addr)
+            _, port = split_address(listen)
             address = advertised or f"{response.observed_address}:{port}"
             managers = tuple(response.manager_addresses)
-            membership = self._membership(identity, address, managers, request.advertise_addr)
+            membership = self._membership(identity, address, managers, request.advertise_addr, listen)
             async with self._new_vault(choice, identity, response.manager_lock) as vault:
                 swarm = await self._enter(identity, membership, vault)
             # Saved by now: once the others count this manager's vote, they may need it for their majority,
@@ -356,12 +352,15 @@ class Daemon:
 
     # ---- disasters
 
-    async def _make_alone(self, advertise_addr: str) -> pb.SwarmInitResponse:
+    async def _make_alone(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._alone_at_work():
             swarm, manager = self._managing()
             before = swarm.membership
-            address = self._advertise(advertise_addr) if advertise_addr else before.advertise_addr
+            advertise_addr, listen = request.advertise_addr, listen_address(before, self._config)
+            address = self._advertise(advertise_addr, listen) if advertise_addr else before.advertise_addr
+            # Before the other managers lose their votes.
+            check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
             warnings = lone_manager_warnings(manager.raft)
             # Saved first: after a crash, the old log with a new address only means a manager that has moved.
             # The others' addresses would only delay this node's agent on its way to its leader.
@@ -390,23 +389,11 @@ class Daemon:
                 raise
             log.warning("this manager continues as the only manager", was_with=[*before.managers])
             alone = await self._enter(swarm.identity, membership, swarm.vault)
-            response = await self._founded(alone, pb.SwarmInitResponse)
+            response = await founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
             await alone.renew_expired()
+            await apply_settings(request, self.control(), before.node_id)
             return response
-
-    async def _founded(self, swarm: SwarmNode, answer: type[Founded]) -> Founded:
-        """The response to the user for a swarm whose only manager is this node."""
-        assert swarm.manager is not None
-        await swarm.manager.wait_until_leading(LEADER_SECONDS)
-        cluster = swarm.manager.store.view.cluster()
-        assert cluster is not None
-        return answer(
-            node_id=swarm.identity.node_id,
-            worker_join_token=cluster.join_tokens.worker,
-            manager_join_token=cluster.join_tokens.manager,
-            join_address=swarm.membership.advertise_addr,
-        )
 
     def _managing(self) -> tuple[SwarmNode, Manager]:
         """Raises FailedPrecondition if this node is not a manager."""
@@ -425,7 +412,8 @@ class Daemon:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
             first, state = await received(requests)
-            address = self._advertise(first.advertise_addr)
+            listen = self._config.listen_addr
+            address = self._advertise(first.advertise_addr, listen)
             choice = await decide(self._config)
             now, rng = self._now(), random.SystemRandom()
             store = await asyncio.to_thread(restored_store, first.header, state, now=now, rng=rng)
@@ -434,7 +422,7 @@ class Daemon:
             root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
             expiry_ns = cluster.spec.ca_config.node_cert_expiry_ns
             identity = await asyncio.to_thread(first_manager, root, cluster.id, expiry_ns, now, rng)
-            membership = self._membership(identity, address, (address,), first.advertise_addr)
+            membership = self._membership(identity, address, (address,), first.advertise_addr, listen)
             lock = pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)
             async with self._new_vault(choice, identity, lock) as vault:
                 await asyncio.to_thread(
@@ -450,7 +438,7 @@ class Daemon:
                     rng=rng,
                 )
                 swarm = await self._enter(identity, membership, vault)
-                return await self._founded(swarm, pb.RestoreResponse)
+                return await founded(swarm, pb.RestoreResponse)
 
     # ---- into a swarm and out of it
 
@@ -560,10 +548,13 @@ class Daemon:
         return swarm
 
     def _membership(
-        self, identity: Identity, address: str, managers: tuple[str, ...], requested: str
+        self, identity: Identity, address: str, managers: tuple[str, ...], requested: str, listen: str
     ) -> Membership:
         beside = self._config.advertise_addr if requested else None
-        return Membership(identity.node_id, identity.cluster_id, address, managers, beside)
+        membership = Membership(identity.node_id, identity.cluster_id, address, managers, beside)
+        if listen == self._config.listen_addr:
+            return membership
+        return replace(membership, listen_addr=listen, listen_beside=self._config.listen_addr)
 
     async def _abandon(self) -> None:
         await self._pause()
@@ -575,5 +566,5 @@ class Daemon:
         if swarm is not None:
             await swarm.stop()
 
-    def _advertise(self, requested: str) -> str:
-        return advertise_address(requested or self._config.advertise_addr, self._config.listen_addr)
+    def _advertise(self, requested: str, listen: str) -> str:
+        return advertise_address(requested or self._config.advertise_addr, listen)

@@ -286,7 +286,7 @@ class Manager:
         return join_certificates(list(dict.fromkeys(certificates)))
 
     async def _follow_cluster(self) -> None:
-        """Ends calls and connections that nodes may no longer have; applies the spec's snapshot interval."""
+        """Ends calls and connections that nodes may no longer have; applies the spec's settings for raft."""
         while True:
             with self.store.watching(_concerns_rights_or_cluster) as watcher, suppress(WatchOverflow):
                 while True:
@@ -296,7 +296,7 @@ class Manager:
                     self._relayed.end_of(self._may_not_relay)
                     cluster = self.store.view.cluster()
                     if cluster is not None:
-                        self.raft.set_snapshot_interval(cluster.spec.raft.snapshot_interval)
+                        self.raft.configure(cluster.spec.raft)
                     await watcher.next()
 
     # ---- other managers

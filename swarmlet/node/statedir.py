@@ -53,6 +53,10 @@ class Membership:
 
     None: the address follows the daemon's flags.
     """
+    listen_addr: str = ""
+    """Where a command has told this node's manager to listen; empty: where the daemon's flag says."""
+    listen_beside: str = ""
+    """The daemon's --listen-addr at that time: `listen_addr` holds until that flag changes."""
 
 
 @dataclass(frozen=True)
@@ -194,7 +198,7 @@ def _membership(values: dict[str, Any]) -> Membership:
     known = {each.name: values[each.name] for each in fields(Membership) if each.name in values}
     membership = Membership(**{**known, "managers": tuple(values["managers"])})
     ids = (membership.node_id, membership.cluster_id)
-    texts = (*ids, membership.advertise_addr, *membership.managers)
+    texts = (*ids, membership.advertise_addr, membership.listen_addr, *membership.managers)
     if not all(ids) or not all(isinstance(text, str) for text in texts):
         raise ValueError("a name or an address is missing or not text")
     return membership

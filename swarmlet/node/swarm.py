@@ -29,7 +29,7 @@ from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.peers import Dialer
 from swarmlet.control.majority import CERTAIN_SECONDS, lost_seconds
-from swarmlet.node.advertise import address_from_here
+from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.cautions import no_answer, way_back
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.identities import IdentityKeeper
@@ -70,7 +70,7 @@ class SwarmNode:
         failure: asyncio.Future[None],
     ) -> None:
         """`failure` gets the error that keeps the node from going on."""
-        self._config = config
+        self._config = replace(config, listen_addr=listen_address(membership, config))
         self._state = state
         self._keeper = IdentityKeeper(
             identity=identity,

@@ -15,7 +15,7 @@ class Contact:
 
     def __init__(self, *, silence_seconds: float) -> None:
         """`silence_seconds`: how long a reachable peer may be silent while there is no leader."""
-        self._silence_seconds = silence_seconds
+        self.silence_seconds = silence_seconds
         self._since: float | None = None
         self._connected: set[str] = set()
         self._disconnected_at: dict[str, float] = {}
@@ -57,6 +57,6 @@ class Contact:
             moments.append(self._disconnected_at.get(peer, began))
         if self._leaderless_since is not None:
             silent_since = max(self._heard_at.get(peer, began), self._leaderless_since)
-            if now - silent_since > self._silence_seconds:
+            if now - silent_since > self.silence_seconds:
                 moments.append(silent_since)
         return min(moments, default=None)

@@ -14,7 +14,7 @@ class DiskWatch:
     """Calls `hangs` once for a write that takes `seconds` or longer. `clock` is in seconds too."""
 
     def __init__(self, seconds: float, *, clock: Callable[[], float], hangs: Callable[[], None]) -> None:
-        self._seconds = seconds
+        self.seconds = seconds
         self._clock = clock
         self._hangs = hangs
         self._loop = asyncio.get_running_loop()
@@ -25,7 +25,7 @@ class DiskWatch:
     def write_begins(self) -> None:
         self._began = self._clock()
         if self._timer is None:
-            self._timer = self._loop.call_later(self._seconds, self._look)
+            self._timer = self._loop.call_later(self.seconds, self._look)
 
     def write_ends(self) -> None:
         self._began = None
@@ -39,7 +39,7 @@ class DiskWatch:
         self._timer = None
         if self._began is None:
             return
-        left = self._began + self._seconds - self._clock()
+        left = self._began + self.seconds - self._clock()
         if left > 0:
             self._timer = self._loop.call_later(left, self._look)
         else:

@@ -18,7 +18,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from operator import attrgetter
 from typing import Any, Protocol
@@ -44,6 +44,9 @@ DATA, NOOP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 ENTRIES_FOR_TRANSFERS_MAX = 50_000
 """How many entries before the newest snapshot are kept for followers that are still sent an older one."""
 CONTACTS_MAX = 8
+ELECTION_TICKS = 10
+ELECTION_TICKS_MAX = 100
+HEARTBEAT_TICKS_MAX = 10
 
 log = structlog.get_logger(__name__)
 
@@ -61,6 +64,22 @@ class RaftSettings:
     """How many entries before a snapshot are kept, as they are cheaper for a follower slightly behind."""
     slow_follower_bytes: int = 8 << 20
     """The most that these entries may take up."""
+
+    def tuned(self, config: pb.RaftConfig) -> RaftSettings:
+        """These settings as a cluster's spec changes them. A tick is `heartbeat_seconds`; 0 changes nothing.
+
+        Election timeouts never get shorter, nor fewer heartbeats long: busy managers would depose each other.
+        """
+        heartbeat_ticks = min(max(config.heartbeat_tick, 1), HEARTBEAT_TICKS_MAX)
+        factor = max(min(config.election_tick, ELECTION_TICKS_MAX) / ELECTION_TICKS, heartbeat_ticks)
+        return replace(
+            self,
+            heartbeat_seconds=self.heartbeat_seconds * heartbeat_ticks,
+            election_seconds_min=self.election_seconds_min * factor,
+            election_seconds_max=self.election_seconds_max * factor,
+            snapshot_entries=config.snapshot_interval or self.snapshot_entries,
+            slow_follower_entries=config.log_entries_for_slow_followers or self.slow_follower_entries,
+        )
 
 
 class Outcome(Enum):
@@ -177,7 +196,6 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self.node_id = node_id
         self._machine = machine
         self._settings = settings
-        self.snapshot_entries = settings.snapshot_entries
         self._rng = rng
         self._transmit = send
         self._carrier = carrier
@@ -247,6 +265,9 @@ class EngineState(SyncObj):  # type: ignore[misc]
     def leads(self) -> bool:
         """Whether this is the leader and it has applied everything its predecessors committed."""
         return self.state == LEADER and self.applied_index >= self._opening_index
+
+    def configure(self, settings: RaftSettings) -> None:
+        self._settings = settings
 
     def now(self) -> float:
         """Seconds, on a clock that only runs forward."""
@@ -383,7 +404,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
     def snapshot_is_due(self) -> bool:
         applied = self.applied_index - self._snapshot_index
-        return applied >= self.snapshot_entries or (
+        return applied >= self._settings.snapshot_entries or (
             applied > 0 and self._bytes_since_snapshot >= self._settings.snapshot_bytes
         )
 

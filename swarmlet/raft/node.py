@@ -146,7 +146,7 @@ class RaftNode:
         )
         self._carrier.core = self.core
         self.core.reached_at = address
-        self._settings = settings
+        self._settings = self._defaults = settings
         self._disk = DiskWatch(settings.election_seconds_max, clock=self.core.now, hangs=self._disk_hangs)
         self._peers: Mapping[str, str] = {}
         self._waiters = Waiters(self.core)
@@ -160,9 +160,12 @@ class RaftNode:
 
     # ---- Agreement
 
-    def set_snapshot_interval(self, entries: int) -> None:
-        """After how many applied entries the log is folded into a snapshot; 0: as the settings say."""
-        self.core.snapshot_entries = entries or self._settings.snapshot_entries
+    def configure(self, config: pb.RaftConfig) -> None:
+        """Applies a cluster's spec to the settings that this manager began with."""
+        self._settings = self._defaults.tuned(config)
+        self.core.configure(self._settings)
+        self._disk.seconds = self._settings.election_seconds_max
+        self._contact.silence_seconds = 2 * self._settings.election_seconds_max
 
     @property
     def is_leader(self) -> bool:

@@ -2378,9 +2378,11 @@ class SwarmInitRequest(_message.Message):
     DEFAULT_ADDR_POOL_FIELD_NUMBER: _builtins.int
     SUBNET_SIZE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    LISTEN_ADDR_FIELD_NUMBER: _builtins.int
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     force_new_cluster: _builtins.bool
+    """Settings that the request leaves out then stay as they are."""
     cert_expiry_ns: _builtins.int
     task_history_limit: _builtins.int
     dispatcher_heartbeat_ns: _builtins.int
@@ -2394,6 +2396,8 @@ class SwarmInitRequest(_message.Message):
     """Prefix length of those subnets; 0: the default."""
     data_path_port: _builtins.int
     """UDP; 0: the default."""
+    listen_addr: _builtins.str
+    """IP or interface, with or without a port; empty: the daemon's."""
     @_builtins.property
     def default_addr_pool(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Where networks get their subnets from; none: the default."""
@@ -2402,12 +2406,12 @@ class SwarmInitRequest(_message.Message):
         self,
         *,
         advertise_addr: _builtins.str = ...,
-        availability: _specs_pb2.NodeAvailability.ValueType = ...,
+        availability: _specs_pb2.NodeAvailability.ValueType | None = ...,
         force_new_cluster: _builtins.bool = ...,
         cert_expiry_ns: _builtins.int = ...,
         task_history_limit: _builtins.int | None = ...,
         dispatcher_heartbeat_ns: _builtins.int = ...,
-        auto_lock: _builtins.bool = ...,
+        auto_lock: _builtins.bool | None = ...,
         ca_cert_pem: _builtins.bytes = ...,
         ca_key_pem: _builtins.bytes = ...,
         snapshot_interval: _builtins.int = ...,
@@ -2415,13 +2419,23 @@ class SwarmInitRequest(_message.Message):
         default_addr_pool: _abc.Iterable[_builtins.str] | None = ...,
         subnet_size: _builtins.int = ...,
         data_path_port: _builtins.int = ...,
+        listen_addr: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history_limit", b"_task_history_limit", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "auto_lock", b"auto_lock", "availability", b"availability", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history_limit", b"_task_history_limit", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__auto_lock: _TypeAlias = _typing.Literal["auto_lock"]  # noqa: Y015
+    _WhichOneofArgType__auto_lock: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock"]  # noqa: Y015
+    _WhichOneofReturnType__availability: _TypeAlias = _typing.Literal["availability"]  # noqa: Y015
+    _WhichOneofArgType__availability: _TypeAlias = _typing.Literal["_availability", b"_availability"]  # noqa: Y015
     _WhichOneofReturnType__task_history_limit: _TypeAlias = _typing.Literal["task_history_limit"]  # noqa: Y015
     _WhichOneofArgType__task_history_limit: _TypeAlias = _typing.Literal["_task_history_limit", b"_task_history_limit"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__auto_lock) -> _WhichOneofReturnType__auto_lock | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__availability) -> _WhichOneofReturnType__availability | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__task_history_limit) -> _WhichOneofReturnType__task_history_limit | None: ...
 
 Global___SwarmInitRequest: _TypeAlias = SwarmInitRequest  # noqa: Y015
@@ -2471,10 +2485,13 @@ class SwarmJoinRequest(_message.Message):
     REMOTE_ADDRESS_FIELD_NUMBER: _builtins.int
     ADVERTISE_ADDR_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
+    LISTEN_ADDR_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     remote_address: _builtins.str
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
+    listen_addr: _builtins.str
+    """As in SwarmInitRequest."""
     def __init__(
         self,
         *,
@@ -2482,10 +2499,11 @@ class SwarmJoinRequest(_message.Message):
         remote_address: _builtins.str = ...,
         advertise_addr: _builtins.str = ...,
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
+        listen_addr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "availability", b"availability", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "availability", b"availability", "listen_addr", b"listen_addr", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,6 +162,10 @@ def new_task(
         task.endpoint.spec.CopyFrom(like.endpoint.spec)
     else:
         task.spec.CopyFrom(service.spec.task_template)
+        cluster = tx.view.cluster()
+        default = cluster.spec.task_defaults.log_driver if cluster is not None else pb.Driver()
+        if default.name and not (task.spec.log_driver.name or task.spec.log_driver.options):
+            task.spec.log_driver.CopyFrom(default)
         task.spec_version.CopyFrom(service.spec_version)
         task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
     if start_after is not None:

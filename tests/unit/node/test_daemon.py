@@ -25,6 +25,7 @@ from swarmlet.node.statedir import Membership, RuntimeChoice
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.node import RaftNode
 from swarmlet.runtime.process import ProcessRuntime
+from tests.builders import make_store
 from tests.mockengine import mock_engine
 from tests.unit.ca.builders import Cluster
 from tests.unit.runtime.builders import make_task
@@ -244,7 +245,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
     node.swarm = cast(
         SwarmNode,
         SimpleNamespace(
-            manager=SimpleNamespace(raft=None),
+            manager=SimpleNamespace(raft=None, store=make_store()),
             membership=Membership("one", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", "10.0.0.2:2377")),
             identity=None,
             vault=SimpleNamespace(keys=SimpleNamespace(ring=None)),

@@ -1,0 +1,28 @@
+"""How a cluster's spec changes a manager's settings."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.control.initial import initial_spec
+from swarmlet.raft.engine import RaftSettings
+
+
+@pytest.mark.parametrize("config", [pb.RaftConfig(), initial_spec(pb.SwarmInitRequest()).raft])
+def test_defaults_change_nothing(config: pb.RaftConfig) -> None:
+    assert RaftSettings().tuned(config) == RaftSettings()
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "election", "seconds"), [(1, 30, (0.1, 3)), (2, 5, (0.2, 2)), (-1, 10**9, (0.1, 10))]
+)
+def test_ticks_take_effect_within_safe_bounds(
+    heartbeat: int, election: int, seconds: tuple[float, ...]
+) -> None:
+    config = pb.RaftConfig(heartbeat_tick=heartbeat, election_tick=election, log_entries_for_slow_followers=7)
+
+    tuned = RaftSettings().tuned(config)
+
+    assert (tuned.heartbeat_seconds, tuned.election_seconds_max) == pytest.approx(seconds)
+    assert tuned.slow_follower_entries == 7
