@@ -11,7 +11,7 @@ FROM python:3.13-slim
 COPY swarmlet-*.whl /tmp/
 RUN pip install --no-cache-dir /tmp/swarmlet-*.whl && rm /tmp/swarmlet-*.whl
 VOLUME /var/lib/swarmlet
-EXPOSE 2377 2378
+EXPOSE 2377 2378 7946
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --start-period=60s CMD ["swarmlet", "system", "info"]
 ENTRYPOINT ["swarmlet"]

@@ -8,7 +8,7 @@ import re
 from swarmlet.api.errors import InvalidArgument
 
 DEFAULT_PORT = 2377
-"""Docker's cluster management port: mutual TLS here. Joining nodes call the port after it."""
+"""Docker's cluster management port: gRPC here. Managers have more: see `ca.bootstrap.tls_ports`."""
 
 _HOST = re.compile(r"[A-Za-z0-9._%:-]+")
 

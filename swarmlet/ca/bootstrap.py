@@ -1,7 +1,7 @@
 """How a machine without a certificate gets one: two HTTPS requests beside the cluster's port.
 
 gRPC in Python can neither make a client certificate optional nor connect without
-verifying, so joining has a port of its own, the cluster's port + 1. TLS 1.3, the
+verifying, so joining has ports of its own: see `tls_ports`. TLS 1.3, the
 messages of ca.proto as bodies:
 
     GET  /v1/root-certificate                          -> GetRootCertificateResponse
@@ -11,7 +11,7 @@ The joiner first reads the root without trusting anybody and compares it with th
 digest in its token (while roots are rotated there are two, and it takes the one of its
 token); only then, on a second connection that is verified against that
 root, it sends the token and a certificate request. Its key stays where it was made.
-Managers call each other on the same port, and agents the leader, with their certificates: see `peers`.
+Managers call each other on the same ports, as do agents in large swarms, with certificates: see `peers`.
 
 Errors travel as HTTP status, gRPC code (a header) and text; no log and no error
 shows a token. `node` runs the server on managers and calls `join`; the server's `issue` decides
@@ -21,19 +21,21 @@ whether a token is valid, and which id the new node gets.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import math
 import socket
 import ssl
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import grpc
 import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import join_address, split_address
+from swarmlet.api.addresses import DEFAULT_PORT, join_address, plain_host, split_address
+from swarmlet.api.background import Background
 from swarmlet.api.errors import (
     InvalidArgument,
     PermissionDenied,
@@ -42,17 +44,23 @@ from swarmlet.api.errors import (
     Unavailable,
     from_code,
 )
-from swarmlet.api.exchange import HEAD_BYTES_MAX, Answering, Malformed, Message, encoded, receive
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca import tokens
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
-from swarmlet.ca.tls import Acceptor, caller_host, connected, rotating_server_context, strangers_context
+from swarmlet.ca.tls import Acceptor, first_connected, rotating_server_context, strangers_context
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from swarmlet.api.http import HttpServer, Response
 
 log = structlog.get_logger(__name__)
 
 PORT_OFFSET = 1
 """From the cluster's port to the one of this module."""
+ALTERNATE_PORT = 7946
+"""Serves the same. Docker Swarm gossips on it, so firewalls that were set up for Docker let it through."""
 PEER_PROTOCOL = "swarmlet-raft/1"
 """Requested in the handshake (ALPN) by a manager that calls another one for raft: see `peers`."""
 AGENT_PROTOCOL = "swarmlet-agent/1"
@@ -67,9 +75,9 @@ _CODE_HEADER = "Swarmlet-Code"
 _CONTENT_TYPE = "application/x-protobuf"
 # Clients that have sent no request by then are disconnected.
 _CONNECTION_SECONDS = 30.0
-# Long enough for a first packet that was lost.
 _REFUSALS_RETRIED = 8
 _RETRY_SECONDS = 0.25
+# Long enough for a first packet that was lost.
 _CONNECT_SECONDS = 4.0
 # Guesses at a token: a burst per address, then one a second.
 _FAILURES_BURST = 10
@@ -81,6 +89,15 @@ Admit = Callable[[asyncio.BaseTransport], asyncio.Protocol]
 """Returns what handles the connection of a caller. Raises SwarmletErrors for refused callers."""
 R = TypeVar("R", pb.GetRootCertificateResponse, pb.IssueCertificateResponse)
 Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
+
+
+def tls_ports(cluster_port: int) -> tuple[int, ...]:
+    """The ports of this module at a manager, in the order in which to try them.
+
+    Only a manager on the default port has the alternate one, because several may share an address.
+    """
+    own = cluster_port + PORT_OFFSET
+    return (own, ALTERNATE_PORT) if cluster_port == DEFAULT_PORT else (own,)
 
 
 class BootstrapServer:
@@ -104,13 +121,14 @@ class BootstrapServer:
         self._roots = roots or (lambda: identity_source().root_pem)
         self._issue = issue
         self._failures = _FailureLimit()
-        self._strangers = Answering(self._answer, seconds_max=_CONNECTION_SECONDS)
+        self._http: HttpServer | None = None
+        self._loading = Background()
         admit = admit or {}
         context = rotating_server_context(identity_source, list(admit))
-        self._acceptor = Acceptor(lambda: _Entrance(self._strangers.protocol, admit), context)
+        self._acceptor = Acceptor(lambda: _Entrance(self._accept_stranger, admit), context)
 
     async def start(self, host: str, port: int) -> int:
-        """Listens; returns the port (useful when 0 was asked for). Raises Unavailable when it is taken."""
+        """Listens on one more port, and returns it (useful for 0). Raises Unavailable when it is taken."""
         try:
             return await self._acceptor.start(host, port)
         except OSError as error:
@@ -121,17 +139,41 @@ class BootstrapServer:
     async def stop(self) -> None:
         """Stops listening and ends open requests. May be called again, or without a start."""
         await self._acceptor.stop()
-        await self._strangers.stop()
+        await self._loading.cancel()
+        if self._http is not None:
+            await self._http.stop()
 
-    async def _answer(self, request: Message, transport: asyncio.BaseTransport) -> bytes:
+    def _accept_stranger(self, transport: asyncio.Transport) -> None:
+        transport.pause_reading()
+        self._loading.begin(self._serve_stranger(transport))
+
+    async def _serve_stranger(self, transport: asyncio.Transport) -> None:
+        try:
+            http = await self._http_server()
+        except BaseException:
+            transport.abort()
+            raise
+        if not transport.is_closing():
+            _hand_over(transport, http.protocol())
+            transport.resume_reading()
+
+    async def _http_server(self) -> HttpServer:
+        if self._http is None:
+            await _load_http()
+        from swarmlet.api.http import HttpServer
+
+        self._http = self._http or HttpServer(self._answer, timeout_seconds=_CONNECTION_SECONDS)
+        return self._http
+
+    async def _answer(self, request: web.BaseRequest, body: bytes) -> Response:
         """For a node without a certificate."""
-        if request.first[:2] == ("GET", ROOT_CERTIFICATE_PATH):
+        if (request.method, request.raw_path) == ("GET", ROOT_CERTIFICATE_PATH):
             return _answer(pb.GetRootCertificateResponse(certificate_pem=self._roots()))
-        if request.first[:2] == ("POST", CERTIFICATE_PATH):
-            return await self._certificate(request.body, caller_host(transport))
+        if (request.method, request.raw_path) == ("POST", CERTIFICATE_PATH):
+            return await self._certificate(body, plain_host(request.remote or ""))
         return _refusal(404, grpc.StatusCode.NOT_FOUND, "this port serves only joining nodes")
 
-    async def _certificate(self, body: bytes, peer: str) -> bytes:
+    async def _certificate(self, body: bytes, peer: str) -> Response:
         now = asyncio.get_running_loop().time()
         wait_seconds = self._failures.wait_seconds(peer, now)
         if wait_seconds > 0:
@@ -155,23 +197,37 @@ class BootstrapServer:
 class _Entrance(asyncio.Protocol):
     """Passes each connection to the protocol that was agreed on in its handshake."""
 
-    def __init__(self, joins: Callable[[], asyncio.Protocol], admit: Mapping[str, Admit]) -> None:
+    def __init__(self, joins: Callable[[asyncio.Transport], None], admit: Mapping[str, Admit]) -> None:
         self._joins = joins
         self._admit = admit
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's is none by class.
+        transport = cast(asyncio.Transport, transport)
         connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+        agreed = connection.selected_alpn_protocol() if connection is not None else None
+        admit = self._admit.get(agreed or "")
+        if admit is None:
+            self._joins(transport)
+            return
         try:
-            agreed = connection.selected_alpn_protocol() if connection is not None else None
-            admit = self._admit.get(agreed or "")
-            protocol = self._joins() if admit is None else admit(transport)
+            protocol = admit(transport)
         except SwarmletError as error:
             log.warning("connection refused", peer=transport.get_extra_info("peername"), reason=error.message)
             # Not closed: that would wait for the other side to agree.
-            cast(asyncio.WriteTransport, transport).abort()
+            transport.abort()
             return
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
+        _hand_over(transport, protocol)
+
+
+def _hand_over(transport: asyncio.Transport, protocol: asyncio.Protocol) -> None:
+    transport.set_protocol(protocol)
+    protocol.connection_made(transport)
+
+
+async def _load_http() -> None:
+    """Imports `api.http` without blocking the event loop. Most runs of a daemon see no join."""
+    await asyncio.to_thread(importlib.import_module, "swarmlet.api.http")
 
 
 async def join(
@@ -193,9 +249,11 @@ async def join(
     host, port = split_address(address)
     if port + PORT_OFFSET > 65535:
         raise InvalidArgument(f"invalid address {address!r}: nodes join at the port after {port}")
-    client = _Client(host, port + PORT_OFFSET, shown_as=address.strip())
+    client = _Client(host, port, shown_as=address.strip())
+    await _load_http()
     try:
         async with asyncio.timeout(timeout_seconds):
+            await client.find_port()
             root_pem = await client.trusted_root(parsed.digest)
             key_pem, csr_pem = new_key_and_csr()
             request = pb.IssueCertificateRequest(
@@ -219,13 +277,27 @@ async def join(
 class _Client:
     """The joiner's two requests to one manager; every error names the address that the user gave."""
 
-    def __init__(self, host: str, port: int, *, shown_as: str) -> None:
-        self._host, self._port = host, port
+    def __init__(self, host: str, cluster_port: int, *, shown_as: str) -> None:
+        self._host = host
+        self._ports = tls_ports(cluster_port)
+        self._port = self._ports[0]
         self._address = shown_as
+        alternates = "".join(f" (or {port})" for port in self._ports[1:])
         self.what_to_check = (
             "check the address, that a manager runs there, and that its TCP ports "
-            f"{port - PORT_OFFSET} and {port} can be reached from here"
+            f"{cluster_port} and {self._port}{alternates} can be reached from here"
         )
+
+    async def find_port(self) -> None:
+        """Chooses the port that the firewall lets through. Raises Unavailable."""
+        try:
+            with await self._connect() as connection:
+                self._port = connection.getpeername()[1]
+        except OSError as error:
+            raise Unavailable(
+                f"cannot connect to the manager at {self._address}: {error.strerror or error}; "
+                f"{self.what_to_check}"
+            ) from error
 
     async def trusted_root(self, digest: str) -> bytes:
         """The manager's root certificate that matches the digest. Raises Unauthenticated if none does."""
@@ -252,41 +324,31 @@ class _Client:
         response: type[R],
         request: pb.IssueCertificateRequest | None = None,
     ) -> R:
+        from swarmlet.api.http import fetch
+
         try:
-            connection = await self._connect()
-        except OSError as error:
-            raise Unavailable(
-                f"cannot connect to the manager at {self._address}: {error.strerror or error}; "
-                f"{self.what_to_check}"
-            ) from error
-        headers = {"Host": join_address(self._host, self._port), "Content-Type": _CONTENT_TYPE}
-        try:
-            reader, writer = await asyncio.open_connection(
-                sock=connection,
-                ssl=context,
+            status, headers, body = await fetch(
+                "POST" if request else "GET",
+                f"https://{join_address(self._host, self._port)}{path}",
+                {"Content-Type": _CONTENT_TYPE},
+                request.SerializeToString() if request else b"",
+                context=context,
                 # Managers are known by their role, which is in their certificate, not by their address.
-                server_hostname=MANAGER_NAME,
-                limit=HEAD_BYTES_MAX,
+                server_name=MANAGER_NAME,
             )
-            try:
-                method, body = ("POST", request.SerializeToString()) if request else ("GET", b"")
-                writer.write(encoded(f"{method} {path} HTTP/1.1", headers, body))
-                answer = await receive(reader)
-            finally:
-                writer.close()
         except ssl.SSLCertVerificationError as error:
             raise Unauthenticated(
                 f"the manager at {self._address} could not prove that it is one of the token's swarm "
                 f"({error.verify_message}); the token was not sent. "
                 "Check the address, and that the clocks of both machines agree"
             ) from error
-        except (Malformed, OSError) as error:
+        except OSError as error:
             raise self._not_a_manager() from error
-        if answer.first[1:2] != ("200",):
+        if status != 200:
             secret = request.token if request else ""
-            raise self._raised(answer.headers.get(_CODE_HEADER.lower()), answer.body, secret)
+            raise self._raised(headers.get(_CODE_HEADER), body, secret)
         try:
-            return response.FromString(answer.body)
+            return response.FromString(body)
         except DecodeError as error:
             raise self._not_a_manager() from error
 
@@ -294,10 +356,10 @@ class _Client:
         """Retries a refusal for a moment: a manager closes its ports while it restarts or recovers."""
         for _ in range(_REFUSALS_RETRIED):
             try:
-                return await connected(self._host, self._port, seconds_max=_CONNECT_SECONDS)
+                return await first_connected(self._host, self._ports, seconds_max=_CONNECT_SECONDS)
             except ConnectionRefusedError:
                 await asyncio.sleep(_RETRY_SECONDS)
-        return await connected(self._host, self._port, seconds_max=_CONNECT_SECONDS)
+        return await first_connected(self._host, self._ports, seconds_max=_CONNECT_SECONDS)
 
     def _raised(self, code_name: str | None, body: bytes, secret: str) -> SwarmletError:
         code = next((c for c in grpc.StatusCode if c.name == code_name), None)
@@ -370,10 +432,9 @@ def _request_in(body: bytes) -> pb.IssueCertificateRequest:
         raise InvalidArgument("the request is not an IssueCertificateRequest") from error
 
 
-def _answer(message: pb.GetRootCertificateResponse | pb.IssueCertificateResponse) -> bytes:
-    return encoded("HTTP/1.1 200 OK", {"Content-Type": _CONTENT_TYPE}, message.SerializeToString())
+def _answer(message: pb.GetRootCertificateResponse | pb.IssueCertificateResponse) -> Response:
+    return 200, {"Content-Type": _CONTENT_TYPE}, message.SerializeToString()
 
 
-def _refusal(status: int, code: grpc.StatusCode, text: str) -> bytes:
-    headers = {"Content-Type": "text/plain; charset=utf-8", _CODE_HEADER: code.name}
-    return encoded(f"HTTP/1.1 {status} Refused", headers, text.encode())
+def _refusal(status: int, code: grpc.StatusCode, text: str) -> Response:
+    return status, {"Content-Type": "text/plain; charset=utf-8", _CODE_HEADER: code.name}, text.encode()

@@ -1,4 +1,4 @@
-"""Connections to managers without gRPC: mutual TLS 1.3 on the port where nodes join.
+"""Connections to managers without gRPC: mutual TLS 1.3 on the ports where nodes join.
 
 A `Dialer` makes them; `admit` and `admit_agent` identify the caller and check its role. They carry
 the messages of `raft.transport`, or an agent's session. A connection keeps the certificates that it
@@ -16,10 +16,10 @@ from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.errors import PermissionDenied, Unauthenticated
 from swarmlet.ca.authorize import Peer, peer_from_certificate
-from swarmlet.ca.bootstrap import PEER_PROTOCOL, PORT_OFFSET
+from swarmlet.ca.bootstrap import PEER_PROTOCOL, tls_ports
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import role_name
-from swarmlet.ca.tls import caller_host, client_context, connected
+from swarmlet.ca.tls import caller_host, client_context, first_connected
 
 SILENT_SECONDS = 3
 """How long the other machine may leave data unacknowledged, or keepalive probes unanswered."""
@@ -49,7 +49,7 @@ class Dialer:
         host, port = split_address(address)
         transport, _ = await asyncio.get_running_loop().create_connection(
             protocol,
-            sock=await connected(host, port + PORT_OFFSET, seconds_max=CONNECT_SECONDS),
+            sock=await first_connected(host, tls_ports(port), seconds_max=CONNECT_SECONDS),
             ssl=self._context(),
             server_hostname=peer,
         )

@@ -12,6 +12,7 @@ import os
 import socket
 import ssl
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import structlog
@@ -23,10 +24,47 @@ from swarmlet.ca.identity import Identity
 HANDSHAKE_SECONDS = 5.0
 """The time limit for a handshake, after which a silent client is disconnected."""
 BACKLOG = 4096
+HEAD_START_SECONDS = 0.1
+"""How long a port may be silent before the next one is tried as well."""
 RETRY_SECONDS = 0.1
 """The pause after an error while accepting, such as too many open files."""
 
 log = structlog.get_logger(__name__)
+
+
+async def first_connected(host: str, ports: Sequence[int], *, seconds_max: float) -> socket.socket:
+    """Connects to the first of `ports` that answers: a firewall may drop or refuse the others.
+
+    Raises the OSError of the first port.
+    """
+    attempts: list[asyncio.Task[socket.socket]] = []
+    untried = list(ports)
+    try:
+        while untried or not all(attempt.done() for attempt in attempts):
+            if untried:
+                attempts.append(asyncio.create_task(connected(host, untried.pop(0), seconds_max=seconds_max)))
+            await asyncio.wait(
+                [attempt for attempt in attempts if not attempt.done()],
+                timeout=HEAD_START_SECONDS if untried else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            for attempt in filter(_has_connected, attempts):
+                attempts.remove(attempt)
+                return attempt.result()
+        return attempts[0].result()
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+            attempt.add_done_callback(_discard)
+
+
+def _has_connected(attempt: asyncio.Task[socket.socket]) -> bool:
+    return attempt.done() and not attempt.cancelled() and attempt.exception() is None
+
+
+def _discard(attempt: asyncio.Task[socket.socket]) -> None:
+    if _has_connected(attempt):
+        attempt.result().close()
 
 
 async def connected(host: str, port: int, *, seconds_max: float) -> socket.socket:
@@ -79,33 +117,30 @@ class Acceptor:
         self._background = Background()
 
     async def start(self, host: str, port: int) -> int:
-        """Listens; returns the port (useful when 0 was requested). Raises OSError."""
+        """Listens on one more port, and returns it (useful when 0 was requested). Raises OSError."""
         loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        try:
+        opened: list[socket.socket] = []
+        with ExitStack() as on_error:
             for family, kind, protocol, _, address in dict.fromkeys(found):
-                listening = socket.socket(family, kind, protocol)
-                self._listening.append(listening)
+                listening = on_error.enter_context(socket.socket(family, kind, protocol))
+                opened.append(listening)
                 listening.setblocking(False)
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 listening.bind(address)
                 listening.listen(BACKLOG)
-        except OSError:
-            self._close()
-            raise
-        for listening in self._listening:
+            on_error.pop_all()
+        self._listening.extend(opened)
+        for listening in opened:
             self._background.begin(self._accept(listening))
-        bound: int = self._listening[0].getsockname()[1]
+        bound: int = opened[0].getsockname()[1]
         return bound
 
     async def stop(self) -> None:
         """Stops listening and ends unfinished handshakes. Callers close established connections."""
         await self._background.cancel()
-        self._close()
-
-    def _close(self) -> None:
         for listening in self._listening:
             listening.close()
         self._listening.clear()

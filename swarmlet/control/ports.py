@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT, vxlan_id, vxlan_port
-from swarmlet.ca.bootstrap import PORT_OFFSET
+from swarmlet.ca.bootstrap import ALTERNATE_PORT, tls_ports
 from swarmlet.store.tables import Tables
 
 _Port = tuple[int, int]
@@ -24,12 +24,19 @@ def check_ports(view: Tables, spec: pb.ServiceSpec, *, service_id: str) -> None:
     on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
     if not routed and not on_host:
         return
-    _check_own_ports(view, routed)
+    _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
     for other in view.services:
         if other.id == service_id:
             continue
         for port in (*other.spec.endpoint_spec.ports, *_chosen_ports(other)):
             _check_port(port, other, routed, on_host)
+
+
+def _accepted_earlier(service: pb.Service | None) -> set[_Port]:
+    """The managers' alternate port, if the service has or had it: version 0.1 allowed that."""
+    specs = () if service is None else (service.spec, service.previous_spec)
+    ports = [port for spec in specs for port in spec.endpoint_spec.ports]
+    return _ports(ports, pb.PUBLISH_MODE_INGRESS) & {(pb.PORT_PROTOCOL_TCP, ALTERNATE_PORT)}
 
 
 def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
@@ -64,7 +71,7 @@ def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
         return
     for node in view.nodes.find("manager", True):
         _, cluster_port = split_address(node.manager_status.addr)
-        for port in (cluster_port, cluster_port + PORT_OFFSET):
+        for port in (cluster_port, *tls_ports(cluster_port)):
             if (pb.PORT_PROTOCOL_TCP, port) in routed:
                 name = node.description.hostname or node.id
                 raise InvalidArgument(

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import structlog
+from aiohttp import web
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
-from swarmlet.api.exchange import Answering, Message, encoded
+from swarmlet.api.http import HttpServer, Response
 from swarmlet.network.driver import OverlayDriver
 from swarmlet.network.kernel.spec import mac_of
 
@@ -55,8 +56,8 @@ class DockerPlugin:
         self._path = directory / f"{name}.sock"
         self._lock_path = directory / f"{name}.lock"
         self._lock = -1
-        self._answering = Answering(
-            self._serve, seconds_max=_CONNECTION_SECONDS, body_bytes_max=_REQUEST_BYTES_MAX
+        self._http = HttpServer(
+            self._serve, timeout_seconds=_CONNECTION_SECONDS, body_bytes_max=_REQUEST_BYTES_MAX
         )
         self._server: asyncio.Server | None = None
         self._inode = 0
@@ -109,7 +110,7 @@ class DockerPlugin:
         self._path.unlink(missing_ok=True)
         try:
             loop = asyncio.get_running_loop()
-            self._server = await loop.create_unix_server(self._answering.protocol, self._path)
+            self._server = await loop.create_unix_server(self._http.protocol, self._path)
             self._path.chmod(0o600)
         except OSError as error:
             raise FailedPrecondition(f"cannot listen on {self._path}: {error.strerror}") from error
@@ -119,12 +120,12 @@ class DockerPlugin:
         server, self._server = self._server, None
         if server is not None:
             server.close()
-            await self._answering.stop(grace_seconds=_CLOSE_SECONDS_MAX)
+            await self._http.stop(grace_seconds=_CLOSE_SECONDS_MAX)
 
-    async def _serve(self, request: Message, _: asyncio.BaseTransport) -> bytes:
-        call = request.first[1].removeprefix("/") if len(request.first) > 1 else ""
+    async def _serve(self, request: web.BaseRequest, body: bytes) -> Response:
+        call = request.path.removeprefix("/")
         try:
-            answer = await self._answer(call, request.body)
+            answer = await self._answer(call, body)
         except SwarmletError as error:
             answer = {"Err": error.message}
         except OSError as error:
@@ -133,7 +134,7 @@ class DockerPlugin:
         except Exception as error:
             log.exception("a call from the engine failed", call=call)
             answer = {"Err": f"swarmlet: {error!r}"}
-        return encoded("HTTP/1.1 200 OK", {"Content-Type": _CONTENT_TYPE}, json.dumps(answer).encode())
+        return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(answer).encode()
 
     async def _answer(self, call: str, body: bytes) -> Json:
         handle = self._calls.get(call)

@@ -29,7 +29,7 @@ from swarmlet.api.errors import (
 )
 from swarmlet.api.v1 import ca_pb2_grpc, control_pb2_grpc, dispatcher_pb2_grpc, raft_pb2_grpc
 from swarmlet.ca.authorize import Peer, RoleInterceptor, peer_of
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, RELAY_PROTOCOL, BootstrapServer
+from swarmlet.ca.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, RELAY_PROTOCOL, BootstrapServer, tls_ports
 from swarmlet.ca.credentials import SERVER_OPTIONS, channel, server_credentials
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.peers import Dialer, admit, admit_agent
@@ -157,6 +157,8 @@ class Manager:
             vault=vault, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
         )
         self._ports = AsyncExitStack()
+        self.warnings: list[str] = []
+        """For `system info`."""
         self.controllers: Sequence[ReconcileLoop] = ()
         """Empty unless this manager leads."""
         self._dismissed = asyncio.Event()
@@ -254,7 +256,17 @@ class Manager:
             },
         )
         self._ports.push_async_callback(bootstrap_server.stop)
-        await bootstrap_server.start(host, port + 1)
+        own, *alternates = tls_ports(port)
+        await bootstrap_server.start(host, own)
+        for alternate in alternates:
+            try:
+                await bootstrap_server.start(host, alternate)
+            except Unavailable as error:
+                self.warnings.append(
+                    f"This manager {error.message}. Firewalls must let TCP {own} through to it, or free "
+                    f"port {alternate} and restart the daemon."
+                )
+                log.warning("the alternate port is taken", what_to_do=self.warnings[-1])
 
     def _admit_peer(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller = self._admit_manager(transport)

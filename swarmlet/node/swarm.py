@@ -185,6 +185,7 @@ class SwarmNode:
             response.warnings.append(f"This node can run no tasks: {self._agent.why_not_ready}")
         if self.manager is not None:
             response.control_available = True
+            response.warnings.extend(self.manager.warnings)
             response.managers.extend(self.manager.manager_addresses())
             leader = self.manager.raft.leader
             response.leader_id = leader.node_id if leader is not None else ""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import random
-from typing import Any, cast
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -157,7 +157,7 @@ class JoinRequests:
         # Another address each time: who guesses is slowed down, and would only be refused.
         number = self._number % (1 << 24)
         wire = _Wire(f"127.{number >> 16}.{number >> 8 & 255}.{number & 255}")
-        protocol = cast(asyncio.StreamReaderProtocol, self._server._strangers.protocol())
+        protocol = (await self._server._http_server()).protocol()
         protocol.connection_made(wire)
         await _turns()
         for piece in pieces:

@@ -162,32 +162,29 @@ async def test_failures_of_the_cluster_do_not_count_against_the_joiner() -> None
     assert calls == 20
 
 
-class Broken(asyncio.Transport):
-    """Reset after its handshake: uvloop knows no address of it any more."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_closed = False
-
-    def write(self, data: object) -> None:
-        pass
-
-    def close(self) -> None:
-        self.is_closed = True
-
-    def is_closing(self) -> bool:
-        return self.is_closed
+@pytest.mark.parametrize(
+    "begun",
+    [
+        pytest.param(b"", id="nothing"),
+        pytest.param(b"POST /v1/certificate HTTP/1.1\r\nHost: m\r\n", id="half a head"),
+        pytest.param(b"POST / HTTP/1.1\r\nHost: m\r\nContent-Length: 9\r\n\r\nx", id="half a body"),
+    ],
+)
+async def test_a_client_that_does_not_finish_its_request_is_disconnected(monkeypatch, begun: bytes) -> None:
+    monkeypatch.setattr("swarmlet.ca.bootstrap._CONNECTION_SECONDS", 0.1)
+    async with bootstrap(Issuer()) as port:
+        assert await exchange(port, begun, anybody()) == b""
 
 
-async def test_a_connection_that_broke_before_it_was_heard_is_closed() -> None:
-    server, broken = BootstrapServer(lambda: SERVER, Issuer()), Broken()
-    protocol = server._strangers.protocol()
+async def test_a_manager_serves_its_port_although_another_one_is_taken() -> None:
+    server = BootstrapServer(lambda: SERVER, Issuer())
+    port = await server.start("127.0.0.1", 0)
+    async with bootstrap(Issuer()) as taken:
+        with pytest.raises(errors.Unavailable):
+            await server.start("127.0.0.1", taken)
 
-    protocol.connection_made(broken)
-    protocol.connection_lost(None)
-    await asyncio.gather(*server._strangers._conversations.tasks)
-
-    assert broken.is_closed
+    assert (await join(cluster_address(port), TOKEN))[0].node_id == "n9"
+    await server.stop()
 
 
 async def test_port_that_is_taken_is_a_clear_error() -> None:

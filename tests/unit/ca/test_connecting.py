@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from swarmlet.ca.tls import connected
+from swarmlet.ca.tls import connected, first_connected
 
 UNUSABLE = (255, socket.SOCK_STREAM, 0, "", ("::1", 1))
 """Of a family that the machine does not have, as IPv6 may be."""
@@ -42,3 +42,24 @@ async def test_the_best_address_tells_why_there_is_no_connection(monkeypatch: py
             await connected("manager", 1, seconds_max=10)
 
     assert refusal.value.errno == errno.ECONNREFUSED
+
+
+@pytest.mark.parametrize("first_port", ["answers", "refuses", "is silent"])
+async def test_the_second_port_is_used_only_if_the_first_does_not_answer(monkeypatch, first_port) -> None:
+    if first_port != "is silent":
+        monkeypatch.setattr("swarmlet.ca.tls.HEAD_START_SECONDS", 60)
+    with (
+        socket.socket() as first,
+        socket.socket() as filler,
+        socket.create_server(("127.0.0.1", 0)) as second,
+    ):
+        first.bind(("127.0.0.1", 0))
+        if first_port != "refuses":
+            first.listen(0)
+        if first_port == "is silent":
+            # The kernel drops further attempts while the queue is full.
+            filler.connect(first.getsockname())
+        ports = [first.getsockname()[1], second.getsockname()[1]]
+
+        with await first_connected("127.0.0.1", ports, seconds_max=600) as connection:
+            assert connection.getpeername()[1] == ports[0 if first_port == "answers" else 1]

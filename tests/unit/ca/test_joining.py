@@ -219,8 +219,8 @@ async def test_defect_in_the_manager_is_an_internal_error_without_the_token(
             with pytest.raises(errors.SwarmletError, match="internal error") as raised:
                 await join(cluster_address(port), TOKEN)
 
-    assert [entry["event"] for entry in logs] == ["join failed"]
-    assert "a defect" in logs[0]["trace"]
+    assert [entry["event"] for entry in logs if entry["log_level"] != "debug"] == ["join failed"]
+    assert "a defect" in logs[-1]["trace"]
     assert SECRET not in str(logs) + caplog.text + everything_about(raised.value)
 
 
@@ -242,7 +242,7 @@ async def test_token_is_in_no_log_and_no_error_even_if_the_manager_repeats_it(
         ) as repeated:
             await join(cluster_address(repeating), stale)
 
-    assert [entry["event"] for entry in logs] == ["join refused"]
+    assert [entry["event"] for entry in logs if entry["log_level"] != "debug"] == ["join refused"]
     assert secret not in str(logs) + caplog.text
     assert secret not in everything_about(refused.value) + everything_about(repeated.value)
 

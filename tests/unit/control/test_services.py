@@ -17,6 +17,7 @@ from swarmlet.api.errors import (
 )
 from swarmlet.api.ids import ID_LENGTH
 from swarmlet.control.names import invent_name
+from swarmlet.control.ports import check_ports
 from swarmlet.control.service_spec import validate_service_spec
 from tests.builders import (
     a_config,
@@ -26,6 +27,7 @@ from tests.builders import (
     a_secret,
     a_service,
     a_task,
+    make_store,
 )
 from tests.unit.control.fakes import a_spec, created, drop_one, make_desk, with_port
 
@@ -253,7 +255,7 @@ async def test_the_clusters_own_ports_are_refused() -> None:
     vxlan = with_port("api", 7789)
     vxlan.endpoint_spec.ports[0].protocol = pb.PORT_PROTOCOL_UDP
 
-    for port in (2377, 2378):
+    for port in (2377, 2378, 7946):
         with pytest.raises(InvalidArgument, match=f"port '{port}' is already in use by manager 'alpha'"):
             await created(desk, with_port("api", port))
     with pytest.raises(
@@ -263,6 +265,15 @@ async def test_the_clusters_own_ports_are_refused() -> None:
 
     await created(desk, with_port("api", 2377, pb.PUBLISH_MODE_HOST))
     await created(desk, with_port("web", 4789))
+
+
+async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_managers() -> None:
+    manager = pb.Node(id="n1", manager_status=pb.ManagerStatus(addr="192.0.2.1:2377"))
+    service = pb.Service(id="s1", spec=with_port("gossip", 7946))
+    view = make_store(manager, service).view
+    service.spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
+
+    check_ports(view, service.spec, service_id="s1")
 
 
 # ---- what a service refers to
