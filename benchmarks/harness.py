@@ -22,13 +22,13 @@ from time import monotonic
 from typing import TypeVar
 from uuid import uuid4
 
-import grpc
 from rich.console import Console
 from rich.table import Table
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.taskstate import is_running
+from swarmlet.api.ttrpc.blocking import CallFailed
 from swarmlet.lab import cluster, containers, example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
@@ -204,7 +204,7 @@ class Board:
             for node in self.lab.live_managers():
                 if node.name == self.avoid:
                     continue
-                with contextlib.suppress(grpc.RpcError):
+                with contextlib.suppress(CallFailed):
                     async with NodeClient(node.socket) as client:
                         async for response in client.control.Watch(request):
                             await self._take(response)

@@ -26,12 +26,14 @@ from benchmarks.harness import CALL_SECONDS_MAX, Report, fresh_lab, run
 from benchmarks.peers.etcd import fresh_etcd
 from benchmarks.peers.swarm import fresh_swarm
 from swarmlet.api import pb
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.api.ttrpc import frames
+from swarmlet.api.ttrpc.blocking import CallFailed
 
 Write = Callable[[str, bytes], Awaitable[None]]
 """A name never used before, and the data."""
 
 OURS, DOCKER, ETCD = "swarmlet", "docker", "etcd"
+CREATE_CONFIG = "/swarmlet.v1.Control/CreateConfig"
 RATIO_MIN = 3.0
 SETTLE_SECONDS = 0.3
 
@@ -97,11 +99,22 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 async def _swarmlet(stack: AsyncExitStack) -> Write:
     lab = await stack.enter_async_context(fresh_lab())
-    client = await stack.enter_async_context(NodeClient(lab.layout.node(await lab.leader()).socket))
+    path = lab.layout.node(await lab.leader()).socket
+    free: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+    stack.callback(lambda: [writer.close() for _, writer in free])
 
     async def write(name: str, data: bytes) -> None:
+        """On connections that stay open, as the other systems' clients do; the lab's client takes threads."""
         request = pb.CreateConfigRequest(operation_id=name, spec=pb.ConfigSpec(name=name, data=data))
-        await told(client.control.CreateConfig(request, timeout=CALL_SECONDS_MAX))
+        reader, writer = free.pop() if free else await asyncio.open_unix_connection(path)
+        payload = request.SerializeToString()
+        writer.write(frames.request_frame(1, CREATE_CONFIG, payload, timeout=CALL_SECONDS_MAX, metadata=()))
+        splitter = frames.Splitter()
+        while not (responses := list(splitter.feed(await reader.read(1 << 16)))):
+            if reader.at_eof():
+                raise ConnectionResetError("the leader closed the connection")
+        CallFailed.payload_of(responses[0])
+        free.append((reader, writer))
 
     return write
 

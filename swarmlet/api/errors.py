@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, ClassVar
 from swarmlet.api.wire import TOO_OLD
 
 if TYPE_CHECKING:
+    import enum
+
     import grpc
 
 
@@ -80,7 +82,7 @@ class NotLeader(FailedPrecondition):
 _BY_CODE_NAME = {kind.code_name: kind for kind in SwarmletError.__subclasses__()}
 
 
-def from_code(code: grpc.StatusCode, message: str) -> SwarmletError:
+def from_code(code: enum.Enum, message: str) -> SwarmletError:
     """The error that a peer raised, from what gRPC carried of it.
 
     gRPC itself also reports UNAVAILABLE when a connection broke during a call: the sender of a write

@@ -73,7 +73,7 @@ class _Connection(web.RequestHandler):
     def __init__(self, server: web.Server, timeout_seconds: float) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(
-            server, loop=loop, logger=_SILENT, access_log=None, auto_decompress=False, max_field_size=1024
+            server, loop=loop, logger=_SILENT, access_log=_SILENT, auto_decompress=False, max_field_size=1024
         )
         self._deadline = loop.call_later(timeout_seconds, self.force_close)
 

@@ -19,29 +19,24 @@ from swarmlet.api.gofunctions import Duration, Encoded, Functions, go_text
 from swarmlet.api.gotemplate import Fields, Method
 from swarmlet.cli.errors import CliError
 
-__all__ = ["Fields", "Template", "TemplateError"]
-
-
-class TemplateError(CliError):
-    def __init__(self, error: gotemplate.TemplateError) -> None:
-        super().__init__(f"template parsing error: {error}")
+__all__ = ["Fields", "Template"]
 
 
 class Template:
-    """A parsed template, or "json" for all fields. Raises TemplateError for any other text."""
+    """A parsed template, or "json" for all fields. Raises CliError for any other text."""
 
     def __init__(self, text: str) -> None:
         try:
             self._parsed = gotemplate.Template("{{json .}}" if text == "json" else text, FUNCTIONS)
         except gotemplate.TemplateError as error:
-            raise TemplateError(error) from None
+            raise CliError(f"template parsing error: {error}") from None
 
     def render(self, value: Any, functions: Functions | None = None) -> str:
-        """Raises TemplateError for a field that `value` does not have; `functions` replace Docker's."""
+        """Raises CliError for a field that `value` does not have; `functions` replace Docker's."""
         try:
             return self._parsed.render(value, functions)
         except gotemplate.TemplateError as error:
-            raise TemplateError(error) from None
+            raise CliError(f"template parsing error: {error}") from None
 
 
 def to_json(value: Any) -> str:

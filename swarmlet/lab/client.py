@@ -5,18 +5,25 @@ Failed calls raise the classes of `swarmlet.api.errors`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
-import grpc
 import grpc.aio
 
 from swarmlet.api import pb
 from swarmlet.api.errors import from_code
-from swarmlet.api.ttrpc.client import CallFailed, Channel
+from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.api.wire import STALE_METADATA
+
+CALLS_MAX = 64
+"""Of one client at a time; more wait."""
+RETRY_SECONDS = 0.02
 
 T = TypeVar("T")
 
@@ -25,7 +32,7 @@ class NodeClient:
     """The stubs of one daemon. Use as an async context manager, or `close` it."""
 
     def __init__(self, socket: Path) -> None:
-        self._channel = Channel(socket)
+        self._channel = _ThreadedChannel(socket)
         # It has those parts of gRPC's channels that stubs use.
         channel = cast(grpc.aio.Channel, self._channel)
         self.control = ControlStub(channel)
@@ -38,7 +45,7 @@ class NodeClient:
         await self.close()
 
     async def close(self) -> None:
-        await self._channel.close()
+        self._channel.close()
 
     async def info(self, *, timeout: float, wait: bool = False) -> pb.SwarmInfoResponse:
         """The daemon's description of itself; with `wait`, as soon as it listens."""
@@ -66,7 +73,48 @@ async def told(call: Awaitable[T]) -> T:
     """The answer to a call; raises the daemon's error if it fails."""
     try:
         return await call
-    except grpc.RpcError as error:
-        # RpcError itself declares neither method, but a CallFailed has both, like gRPC's own errors.
-        failure = cast(CallFailed, error)
-        raise from_code(failure.code(), failure.details() or "") from error
+    except CallFailed as error:
+        raise from_code(error.code(), error.details()) from error
+
+
+class _ThreadedChannel:
+    """Makes the command line's blocking calls awaitable, each in a thread."""
+
+    def __init__(self, socket: Path) -> None:
+        self._channel = BlockingChannel(socket)
+        self._threads = ThreadPoolExecutor(CALLS_MAX, "lab-client")
+        self.close = self._channel.close
+
+    def unary_unary(self, *method: Any, **codecs: Any) -> Callable[..., Awaitable[Any]]:
+        blocking = self._channel.unary_unary(*method, **codecs)
+
+        async def call(request: Any, *, wait_for_ready: bool = False, **options: Any) -> Any:
+            """With `wait_for_ready`, as soon as the daemon listens."""
+            deadline = time.monotonic() + options["timeout"] if wait_for_ready else 0.0
+            while True:
+                try:
+                    return await self._run(partial(blocking, request, **options))
+                except CallFailed as error:
+                    if not error.details().startswith("failed to connect") or time.monotonic() > deadline:
+                        raise
+                await asyncio.sleep(RETRY_SECONDS)
+
+        return call
+
+    def unary_stream(self, *method: Any, **codecs: Any) -> Callable[..., AsyncIterator[Any]]:
+        blocking = self._channel.unary_stream(*method, **codecs)
+
+        async def call(request: Any, **options: Any) -> AsyncIterator[Any]:
+            responses: Iterator[Any] = iter(await self._run(partial(blocking, request, **options)))
+            while (response := await self._run(partial(next, responses, None))) is not None:
+                yield response
+
+        return call
+
+    def stream_unary(self, *_: Any, **__: Any) -> None:
+        """The lab sends no streams."""
+
+    stream_stream = stream_unary
+
+    def _run(self, work: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.get_running_loop().run_in_executor(self._threads, work)

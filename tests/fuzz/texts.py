@@ -20,7 +20,8 @@ from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
 from swarmlet.cli import attachments, privileges, values
-from swarmlet.cli.format_template import Template, TemplateError
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.format_template import Template
 from swarmlet.network.splice import REPLAY_BYTES_MAX, is_replayable
 from swarmlet.registry.reference import ImageReference
 from tests.builders import a_cluster, a_node, a_service, a_task
@@ -120,7 +121,7 @@ class Templates(_Text):
                 printed = expand(text, self._context, "env")
             else:
                 printed = Template(text).render(self._value)
-        except (InvalidArgument, TemplateError):
+        except (InvalidArgument, CliError):
             return
         require(len(printed) < OUTPUT_MAX, "a small template prints without bound")
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.network.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskResources
-from tests.simulated import Behaviour, SimulatedController, SimulatedRuntime, _SimulatedTask
+from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime, _SimulatedTask
 
 GOOD_IMAGES = ("ok", "slow", "stubborn", "flaky")
 BAD_IMAGES = ("crash", "badstart", "reject", "hang")
@@ -151,7 +151,7 @@ class _Controller(SimulatedController):
         await super().shutdown()
 
 
-class RecordingProxy:
+class RecordingProxy(NoProxy):
     """`ServiceProxy` that knows to which tasks connections go, and where some are still held."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -181,20 +181,3 @@ class RecordingProxy:
             if not self._held_until:
                 return
             await asyncio.sleep(max(self._held_until.values()) - now)
-
-    async def expose(
-        self, task_id: str, addresses: Sequence[pb.EndpointAddress]
-    ) -> Sequence[pb.EndpointAddress]:
-        return addresses
-
-    async def withdraw(self, task_id: str) -> None:
-        return
-
-    def errors(self) -> Sequence[str]:
-        return []
-
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        return pb.NetworkReport()
-
-    async def close(self) -> None:
-        return

@@ -14,16 +14,20 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
+from swarmlet.api import pb
 from swarmlet.api.framing import BrokenFrame
 from swarmlet.api.ttrpc import frames
-from swarmlet.api.ttrpc.frames import DEADLINE, LOST, Metadata
+from swarmlet.api.ttrpc.frames import DEADLINE, Metadata
 
+LOST = "the connection to the daemon was lost"
 _READ_BYTES = 256 * 1024
 
 Q = TypeVar("Q")
@@ -54,8 +58,36 @@ class StatusCode(enum.Enum):
     UNAUTHENTICATED = 16
 
 
-class CallFailed(frames.Failure[StatusCode]):
-    codes: Mapping[int, StatusCode] = {code.value: code for code in StatusCode}
+class CallFailed(Exception):
+    """A call that the other side refused, or that never had an answer, like gRPC's errors."""
+
+    def __init__(self, code: StatusCode, details: str, trailers: Metadata = ()) -> None:
+        super().__init__(f"{code.name}: {details}")
+        self._code = code
+        self._details = details
+        self._trailers = tuple(trailers)
+
+    def code(self) -> StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def trailing_metadata(self) -> tuple[Any, ...]:
+        """Pairs of strings."""
+        return self._trailers
+
+    @classmethod
+    def payload_of(cls, answer: frames.Frame) -> bytes:
+        """The payload of a response. Raises this class if it is a refusal, or BrokenFrame."""
+        try:
+            response = pb.CallResponse.FromString(answer.content)
+        except (DecodeError, ValueError) as error:
+            raise BrokenFrame(f"invalid response: {error}") from error
+        if response.status.code:
+            code = next((c for c in StatusCode if c.value == response.status.code), StatusCode.UNKNOWN)
+            raise cls(code, response.status.message, [(t.key, t.value) for t in response.trailers])
+        return response.payload
 
 
 class BlockingChannel:
@@ -65,12 +97,26 @@ class BlockingChannel:
         """A longer answer to a call that is no stream is a failure, as gRPC's limit has it."""
         self._socket = socket
         self._answer_bytes_max = answer_bytes_max
+        self._connections: WeakSet[_Connection] = WeakSet()
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        """Fails the calls that are under way in other threads."""
+        with self._lock:
+            for connection in self._connections:
+                connection.shut()
+
+    def _connect(self, timeout: float | None) -> _Connection:
+        connection = _Connection(self._socket, timeout)
+        with self._lock:
+            self._connections.add(connection)
+        return connection
 
     def unary_unary(
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., A]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> A:
-            with _Connection(self._socket, timeout) as connection:
+            with self._connect(timeout) as connection:
                 connection.begin(path, request_serializer(request), metadata)
                 answer = connection.answer()
             if self._answer_bytes_max is not None and len(answer) > self._answer_bytes_max:
@@ -83,7 +129,7 @@ class BlockingChannel:
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., StreamCall[A]]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[A]:
-            connection = _Connection(self._socket, timeout)
+            connection = self._connect(timeout)
             connection.begin(path, request_serializer(request), metadata)
             return StreamCall(connection, response_deserializer)
 
@@ -93,7 +139,7 @@ class BlockingChannel:
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., A]:
         def call(requests: Iterable[Q], *, timeout: float | None = None, metadata: Metadata = ()) -> A:
-            with _Connection(self._socket, timeout) as connection:
+            with self._connect(timeout) as connection:
                 connection.begin(path, b"", metadata, is_streaming=True)
                 connection.upload(request_serializer(request) for request in requests)
                 return response_deserializer(connection.answer())
@@ -105,7 +151,7 @@ class BlockingChannel:
     ) -> Callable[..., StreamCall[A]]:
         def call(requests: Iterable[Q], *, metadata: Metadata = ()) -> StreamCall[A]:
             """Takes the requests in a thread of its own, which ends with them or after the call's end."""
-            connection = _Connection(self._socket, None)
+            connection = self._connect(None)
             connection.begin(path, b"", metadata, is_streaming=True)
             payloads = (request_serializer(request) for request in requests)
             threading.Thread(target=connection.upload_beside, args=(payloads,), daemon=True).start()

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping, Sequence
-from enum import Enum
-from typing import Any, Final, Generic, NamedTuple, TypeVar
-
-from google.protobuf.message import DecodeError
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.framing import BrokenFrame, Frames
+from swarmlet.api.framing import Frames
 from swarmlet.api.wire import MESSAGE_BYTES_MAX
 
 REQUEST: Final = 1
@@ -27,12 +24,9 @@ FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 64 * 1024
 """Of one frame's content; ttRPC's own 4 MiB would not hold a list of 10,000 tasks."""
 
 _HEADER = struct.Struct(">IIBB")
-LOST = "the connection to the daemon was lost"
 DEADLINE = "Deadline Exceeded"
-_UNKNOWN = 2
 
 Metadata = Sequence[tuple[str, str]]
-C = TypeVar("C", bound=Enum)
 
 
 class Frame(NamedTuple):
@@ -40,41 +34,6 @@ class Frame(NamedTuple):
     kind: int
     flags: int
     content: bytes
-
-
-class Failure(Exception, Generic[C]):
-    """A call that the other side refused, or that never had an answer, as gRPC has it; `C` are the codes."""
-
-    codes: Mapping[int, C]
-    """By gRPC's numbers."""
-
-    def __init__(self, code: C, details: str, trailers: Metadata = ()) -> None:
-        super().__init__(f"{code.name}: {details}")
-        self._code = code
-        self._details = details
-        self._trailers = tuple(trailers)
-
-    def code(self) -> C:
-        return self._code
-
-    def details(self) -> str:
-        return self._details
-
-    def trailing_metadata(self) -> tuple[Any, ...]:
-        """Pairs of strings."""
-        return self._trailers
-
-    @classmethod
-    def payload_of(cls, answer: Frame) -> bytes:
-        """The payload of a response. Raises this class if it is a refusal, or BrokenFrame."""
-        try:
-            response = pb.CallResponse.FromString(answer.content)
-        except (DecodeError, ValueError) as error:
-            raise BrokenFrame(f"invalid response: {error}") from error
-        if response.status.code:
-            code = cls.codes.get(response.status.code) or cls.codes[_UNKNOWN]
-            raise cls(code, response.status.message, [(t.key, t.value) for t in response.trailers])
-        return response.payload
 
 
 def encode(stream_id: int, kind: int, content: bytes = b"", flags: int = 0) -> bytes:

@@ -1,4 +1,4 @@
-"""ttRPC: both callers against the server, over a real socket."""
+"""ttRPC: callers against the server, over a real socket."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.api.framing import BrokenFrame
-from swarmlet.api.ttrpc import blocking, frames
+from swarmlet.api.ttrpc import frames
 from swarmlet.api.ttrpc import server as server_module
-from swarmlet.api.ttrpc.blocking import BlockingChannel
-from swarmlet.api.ttrpc.client import CallFailed, Channel
+from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 from swarmlet.api.ttrpc.frames import Frame, Splitter
 from swarmlet.api.ttrpc.server import Server
+from swarmlet.lab.client import _ThreadedChannel as Channel
 
 PATIENCE_SECONDS = 20
 
@@ -120,7 +120,7 @@ async def a_channel(socket: Path) -> AsyncGenerator[Channel, None]:
     try:
         yield channel
     finally:
-        await channel.close()
+        channel.close()
 
 
 def method(channel: Channel, name: str) -> Any:
@@ -169,16 +169,16 @@ async def test_a_refusal_has_its_code_text_and_trailers(tmp_path: Path) -> None:
         with pytest.raises(CallFailed) as refusal:
             await method(channel, "Refuse")(b"")
 
-    assert refusal.value.code() is grpc.StatusCode.NOT_FOUND
+    assert refusal.value.code() is StatusCode.NOT_FOUND
     assert refusal.value.details() == "no such thing"
     assert refusal.value.trailing_metadata() == (("why", "because"),)
 
 
 @pytest.mark.parametrize(
-    ("name", "code"), [("Fail", grpc.StatusCode.UNKNOWN), ("Missing", grpc.StatusCode.UNIMPLEMENTED)]
+    ("name", "code"), [("Fail", StatusCode.UNKNOWN), ("Missing", StatusCode.UNIMPLEMENTED)]
 )
 async def test_a_defect_is_an_error_that_shows_nothing_of_the_inside(
-    tmp_path: Path, name: str, code: grpc.StatusCode
+    tmp_path: Path, name: str, code: StatusCode
 ) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         with pytest.raises(CallFailed) as failure:
@@ -196,7 +196,7 @@ async def test_a_call_ends_with_its_deadline_on_both_sides(tmp_path: Path) -> No
             await method(channel, "Hang")(b"", timeout=0.05)
         await methods.ended.wait()
 
-    assert failure.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert failure.value.code() is StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_a_method_is_cancelled_when_its_caller_goes(tmp_path: Path) -> None:
@@ -209,7 +209,7 @@ async def test_a_method_is_cancelled_when_its_caller_goes(tmp_path: Path) -> Non
             await call
         await methods.ended.wait()
 
-    assert failure.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert failure.value.code() is StatusCode.UNAVAILABLE
 
 
 async def test_calls_fail_when_the_server_goes_and_find_the_next_one(tmp_path: Path) -> None:
@@ -252,11 +252,11 @@ async def test_the_blocking_caller_gets_the_same(tmp_path: Path) -> None:
     def ask() -> None:
         unary = [channel.unary_unary(f"/test.Service/{n}", _same, _same) for n in ("Echo", "Refuse", "Hang")]
         assert unary[0](b"x", timeout=5) == b"x"
-        with pytest.raises(blocking.CallFailed, match="no such thing") as refusal:
+        with pytest.raises(CallFailed, match="no such thing") as refusal:
             unary[1](b"")
-        assert refusal.value.code() is blocking.StatusCode.NOT_FOUND
+        assert refusal.value.code() is StatusCode.NOT_FOUND
         assert refusal.value.trailing_metadata() == (("why", "because"),)
-        with pytest.raises(blocking.CallFailed, match="Deadline"):
+        with pytest.raises(CallFailed, match="Deadline"):
             unary[2](b"", timeout=0.05)
         count = channel.unary_stream("/test.Service/Count", _same, _same)
         assert [int(n) for n in count(b"300")] == list(range(300))
@@ -265,7 +265,7 @@ async def test_the_blocking_caller_gets_the_same(tmp_path: Path) -> None:
 
     async with serving(tmp_path / "s"):
         await asyncio.to_thread(ask)
-    with pytest.raises(blocking.CallFailed, match="failed to connect"):
+    with pytest.raises(CallFailed, match="failed to connect"):
         ask()
 
 
@@ -277,7 +277,7 @@ async def test_another_thread_can_end_a_blocking_stream(tmp_path: Path) -> None:
         try:
             for _ in call:
                 has_begun.set()
-        except blocking.CallFailed as failure:
+        except CallFailed as failure:
             return failure.details()
         return ""
 
@@ -410,6 +410,6 @@ async def test_a_talk_ends_when_both_have_said_everything(tmp_path: Path) -> Non
 
 
 def test_commands_know_every_code_of_grpc_by_its_name() -> None:
-    assert {code.name: code.value for code in blocking.StatusCode} == {
+    assert {code.name: code.value for code in StatusCode} == {
         code.name: code.value[0] for code in grpc.StatusCode
     }

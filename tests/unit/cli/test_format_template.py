@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.cli.format_template import Fields, Template, TemplateError, struct_of
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.format_template import Fields, Template, struct_of
 
 _SYSTEM_PYTHON = Path("/usr/bin/python3")
 """Hosts run the daemon with it. Debian 12's is older than what developers use, and has other defects."""
@@ -97,19 +98,19 @@ def test_the_systems_own_python_reads_templates_too() -> None:
     ],
 )
 def test_wrong_templates_are_refused_in_gos_words(text: str, reason: str) -> None:
-    with pytest.raises(TemplateError) as raised:
+    with pytest.raises(CliError) as raised:
         render(text, Name="web", Nothing=None)
 
     assert str(raised.value) == f"template parsing error: template: {reason}"
 
 
 def test_loops_without_measure_are_ended() -> None:
-    with pytest.raises(TemplateError, match="characters in loops"):
+    with pytest.raises(CliError, match="characters in loops"):
         render("{{range .Tags}}{{.}}{{end}}", Tags=["x" * 1_000_000] * 100)
 
 
 def test_texts_that_double_with_every_line_are_ended() -> None:
-    with pytest.raises(TemplateError, match="characters in loops and functions"):
+    with pytest.raises(CliError, match="characters in loops and functions"):
         render("{{$x := .Name}}" + "{{$x = print $x $x}}" * 40, Name="web")
 
 
@@ -117,7 +118,7 @@ def test_texts_that_double_with_every_line_are_ended() -> None:
 def test_any_text_renders_or_is_refused_as_a_template(text: str) -> None:
     try:
         render(text, Name="web")
-    except TemplateError:
+    except CliError:
         return
 
 
@@ -129,7 +130,7 @@ def test_a_template_sees_absent_fields_of_an_object_with_their_zero_value() -> N
     assert Template("{{.ID}}|{{.Spec.Name}}|{{.Spec.Mode.Replicated.Replicas}}").render(shown) == "abc||2"
     assert Template("{{.Spec.EndpointSpec}}").render(shown) == "<no value>"
     assert Template("{{json .Spec.Mode}}").render(shown) == '{"Replicated":{"Replicas":2}}'
-    with pytest.raises(TemplateError, match="can't evaluate field Nope"):
+    with pytest.raises(CliError, match="can't evaluate field Nope"):
         Template("{{.Spec.Nope}}").render(shown)
 
 
