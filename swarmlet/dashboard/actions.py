@@ -59,7 +59,7 @@ async def act(request: web.Request) -> web.Response:
     It is done to the end even if the page is closed meanwhile.
     """
     access, control = await access_of(request), await control_of(request)
-    body, parts = await body_of(request), request.app[PARTS]
+    body, parts = await body_of(request, access), request.app[PARTS]
     name = text_in(body, "do")
     action = ACTIONS.get(name)
     if action is None:

@@ -11,7 +11,7 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.background import Background
 from swarmlet.api.errors import InvalidArgument, Unauthenticated
-from swarmlet.control.access import PermittedControl
+from swarmlet.control.access import PermittedControl, require_operator
 from swarmlet.control.doors import Node
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.dashboard.assets import Assets
@@ -22,6 +22,8 @@ from swarmlet.dashboard.use import Uses
 from swarmlet.dashboard.worker import Worker
 
 BODY_BYTES_MAX: Final = 2 * 1024 * 1024
+SMALL_BODY_BYTES_MAX: Final = 16 * 1024
+"""For all but operators: parsing a large body can block the event loop."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +63,18 @@ async def control_of(request: web.Request, options: CallOptions = CallOptions())
     return PermittedControl(request.app[PARTS].node.control(options), await access_of(request))
 
 
-async def body_of(request: web.Request) -> dict[str, Any]:
-    """The request's JSON object. Raises InvalidArgument."""
+async def body_of(request: web.Request, access: pb.AccessToken | None = None) -> dict[str, Any]:
+    """The request's JSON object; `access` is the user's, if logged in. Raises SwarmletError."""
     if request.content_type != "application/json":
         # What a form of another site can send has another type.
         raise InvalidArgument("expected a JSON document")
+    body = await request.read()
+    if len(body) > SMALL_BODY_BYTES_MAX:
+        if access is None:
+            raise InvalidArgument(f"the request is larger than {SMALL_BODY_BYTES_MAX} bytes")
+        require_operator(access)
     try:
-        found = json.loads(await request.read())
+        found = json.loads(body)
     except (ValueError, RecursionError):
         found = None
     if not isinstance(found, dict):

@@ -10,6 +10,8 @@ from typing import Final
 STEPS_MAX: Final = 3_000_000
 """Pairs of equal lines that are looked at: about a second."""
 _CONTEXT_LINES: Final = 2
+_WINDOW_LINES_FIRST: Final = 32
+_AGREEING_LINES_MIN: Final = 8
 
 
 def difference(before: str, after: str) -> list[str]:
@@ -48,10 +50,14 @@ class _Matcher(SequenceMatcher[str]):
             return Match(alo, blo, same)
         if same := next((n for n in range(shorter) if old[ahi - 1 - n] != new[bhi - 1 - n]), shorter):
             return Match(ahi - same, bhi - same, same)
-        if self._steps_left > 0:
-            self._steps_left -= ahi - alo
-            steps = sum(self._counts[line] for line in old[alo:ahi])
-            if steps <= self._steps_left:
-                self._steps_left -= steps
-                return super().find_longest_match(alo, ahi, blo, bhi)
+        # The texts mostly agree again soon, so it looks nearby first.
+        window = _WINDOW_LINES_FIRST
+        while self._steps_left > 0:
+            old_end, new_end = min(ahi, alo + window), min(bhi, blo + window)
+            self._steps_left -= new_end - blo + sum(1 + self._counts[line] for line in old[alo:old_end])
+            if self._steps_left > 0:
+                found = super().find_longest_match(alo, old_end, blo, new_end)
+                if found.size >= _AGREEING_LINES_MIN or (old_end, new_end) == (ahi, bhi):
+                    return found
+            window *= 4
         return Match(alo, blo, 0)

@@ -50,8 +50,9 @@ async def file(request: web.Request) -> web.Response:
 
 async def preview(request: web.Request) -> web.Response:
     """The changes that `deploy` would make, and the difference between the two files."""
-    require_operator(await access_of(request))
-    body, parts = await body_of(request), request.app[PARTS]
+    access = await access_of(request)
+    require_operator(access)
+    body, parts = await body_of(request, access), request.app[PARTS]
     plan = await _plan(body, parts.node, parts.worker)
     lines = await parts.worker.run(difference, body.get("base", ""), body.get("file", ""))
     return web.json_response({"changes": _in_words(plan), "difference": lines})

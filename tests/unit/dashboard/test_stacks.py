@@ -289,6 +289,20 @@ async def test_an_edit_does_not_overwrite_a_config_that_its_file_did_not_show() 
         assert (status, [config.spec.data for config in pages.desk.store.view.configs]) == (400, [b"theirs"])
 
 
+async def test_large_requests_are_parsed_only_for_operators() -> None:
+    large = {"do": "unknown", "lists": [[]] * 10_000}
+    async with the_pages() as pages:
+        _, anonymous = await pages.post("/api/login", large)
+        await pages.log_in(name="joe")
+        _, viewer = await pages.post("/api/act", large)
+        await pages.log_in(**OPERATOR)
+        _, operator = await pages.post("/api/act", large)
+
+    assert "larger than" in anonymous["error"]
+    assert "requires an operator" in viewer["error"]
+    assert "unknown action" in operator["error"]
+
+
 async def test_a_viewer_gets_no_plan() -> None:
     async with the_pages(in_stack(a_service("shop_web"))) as pages:
         await pages.log_in(name="joe")

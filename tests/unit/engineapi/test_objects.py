@@ -8,7 +8,7 @@ import base64
 import pytest
 
 from swarmlet.api import pb
-from tests.builders import a_node, a_service, a_task
+from tests.builders import a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import drop_one
 from tests.unit.engineapi.api import an_api
 
@@ -77,6 +77,18 @@ async def test_secrets_and_configs(noun: str) -> None:
             404,
             {"message": f"{noun} {made['ID']} not found"},
         )
+
+
+async def test_dockers_stack_deploy_does_not_undo_a_change_made_outside_the_stack() -> None:
+    secret = a_secret("shop_key")
+    secret.changed_outside_stack = True
+    async with an_api(secret) as api:
+        version = (await api.get("/secrets/shop_key"))["Version"]["Index"]
+        stale = {"Name": "shop_key", "Labels": {"com.docker.stack.namespace": "shop"}, "Data": "b2xk"}
+
+        status, found = await api.ask("POST", f"/secrets/{secret.id}/update?version={version}", stale)
+
+        assert (status, "changed outside the stack" in found["message"]) == (400, True)
 
 
 async def test_network_is_made_as_docker_asks_for_it() -> None:
