@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import os
 import socket
-from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+FAILURE_SUFFIX = ".failure"
+RESTARTING_SUFFIX = ".restarting"
+"""Of a file beside the socket whose time says since when a daemon is expected there."""
+RESTARTING_SECONDS_MAX = 30.0
+"""How long clients wait for a daemon that has ended."""
 
 
 def failure_beside(path: Path) -> Path:
     """The file that says what ended the daemon of the socket `path`, while none has been there since."""
-    return path.with_name(f"{path.name}.failure")
+    return path.with_name(path.name + FAILURE_SUFFIX)
 
 
 def bind_private(path: Path) -> socket.socket:

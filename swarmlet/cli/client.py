@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
+from swarmlet.api.localsocket import FAILURE_SUFFIX, RESTARTING_SECONDS_MAX, RESTARTING_SUFFIX
 from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
@@ -85,18 +87,41 @@ class Address(NamedTuple):
                 ) from None
             except OSError:
                 raise CannotConnect(self) from None
+        # systemd listens in the place of a daemon that has failed.
+        if self._age_of(FAILURE_SUFFIX) is not None:
+            raise CannotConnect(self)
+
+    def await_restart(self, timeout_seconds: float) -> None:
+        """Like `check`, but waits for a daemon that is being restarted."""
+        attempts, is_announced = _Attempts(timeout_seconds), not sys.stderr.isatty()
+        while True:
+            # Read first: a daemon removes the file when it listens.
+            age = self._age_of(RESTARTING_SUFFIX)
+            try:
+                self.check()
+                return
+            except CannotConnect:
+                has_failed = self._age_of(FAILURE_SUFFIX) is not None
+                if age is None or age > RESTARTING_SECONDS_MAX or has_failed or not attempts.pause():
+                    raise
+            if not is_announced:
+                is_announced = True
+                print("Waiting for the swarmlet daemon to start ...", file=sys.stderr)
 
     def failure(self) -> tuple[str, float]:
         """The error that ended the daemon, and how many seconds ago; empty if it has not failed."""
-        from pathlib import Path
-
-        from swarmlet.api.localsocket import failure_beside
-
-        note = failure_beside(Path(self.path))
         try:
-            return note.read_text(errors="replace"), time.time() - note.stat().st_mtime
+            with open(self.path + FAILURE_SUFFIX, errors="replace") as note:  # noqa: PTH123
+                return note.read(), self._age_of(FAILURE_SUFFIX) or 0.0
         except OSError:
             return "", 0.0
+
+    def _age_of(self, suffix: str) -> float | None:
+        """In seconds, of a file beside the socket; None if there is none."""
+        try:
+            return time.time() - os.stat(self.path + suffix).st_mtime  # noqa: PTH116
+        except OSError:
+            return None
 
 
 class Client:
@@ -114,9 +139,9 @@ class Client:
         stale: bool,
         answer_bytes_max: int | None,
     ) -> None:
-        """Raises CannotConnect at once when no daemon listens. `GlobalOptions` explains the arguments."""
+        """Raises CannotConnect when no daemon listens or is starting. See `GlobalOptions`."""
         self._address = Address.parse(host)
-        self._address.check()
+        self._address.await_restart(timeout_seconds)
         self.timeout_seconds = timeout_seconds
         self._is_patient = is_patient
         self._is_stale = stale
@@ -253,7 +278,7 @@ class Client:
 
     def explain(self, error: CallFailed) -> CliError:
         """The error that tells the user why a call failed."""
-        if error.code() is StatusCode.UNAVAILABLE:
+        if error.code() is StatusCode.UNAVAILABLE or self._address.failure()[0]:
             try:
                 self._address.check()
             except CliError as unreachable:

@@ -19,7 +19,7 @@ class GlobalOptions(NamedTuple):
     """Longer answers count as failures."""
 
     def connect(self) -> Client:
-        """Raises CannotConnect at once when no daemon listens."""
+        """Raises CannotConnect when no daemon listens or is starting."""
         from swarmlet.cli.client import Client
 
         return Client(**self._asdict())

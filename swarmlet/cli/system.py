@@ -32,6 +32,7 @@ _ELSEWHERE = {
     "df": Lazy("swarmlet.cli.diskusage", "df", "Show disk usage of every node"),
     "events": Lazy("swarmlet.cli.events", "events", "Get real time events from the swarm"),
     "prune": Lazy("swarmlet.cli.diskusage", "prune", "Remove unused data on every node"),
+    "sockets": Lazy("swarmlet.cli.sockets", "sockets", hidden=True),
 }
 
 

@@ -1,4 +1,4 @@
-"""Serves the API on a listening socket, and on connections that the caller passes in.
+"""Serves the API on listening sockets, and on connections that the caller passes in.
 
 The HTTP library costs a process 15 MiB and a third of a second, so it is loaded only for the first
 client; the socket listens from the start.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -21,28 +22,27 @@ if TYPE_CHECKING:
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """For a request's first line and for each header: registry tokens and filters are long."""
-_WAITING_MAX: Final = 128
 _STOP_SECONDS: Final = 0.2
 
 log = structlog.get_logger(__name__)
 
 
 class EngineAPI:
-    """Call `start`, then `stop`, which closes the socket too. One event loop."""
+    """Call `start`, then `stop`, which closes the sockets too. One event loop."""
 
-    def __init__(self, listener: socket.socket | None, node: Node) -> None:
-        """Without a listener there are only the connections of `connect`."""
-        self._listener = listener
+    def __init__(self, listeners: Sequence[socket.socket], node: Node) -> None:
+        """Without listeners there are only the connections of `connect`."""
+        self._listeners = listeners
         self._node = node
         self._runner: web.AppRunner | None = None
         self._making = asyncio.Lock()
         self._beginning: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        if self._listener is not None:
-            self._listener.setblocking(False)
-            self._listener.listen(_WAITING_MAX)
-            asyncio.get_running_loop().add_reader(self._listener, self._begin)
+        for listener in self._listeners:
+            listener.setblocking(False)
+            listener.listen(socket.SOMAXCONN)
+            asyncio.get_running_loop().add_reader(listener, self._begin)
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Returns the client's end of a new connection."""
@@ -53,25 +53,30 @@ class EngineAPI:
         return await asyncio.open_unix_connection(sock=ours, limit=HEAD_BYTES_MAX)
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            asyncio.get_running_loop().remove_reader(self._listener)
+        if self._beginning is None:
+            self._stop_watching()
         await cancel(self._beginning)
         if self._runner is not None:
             await self._runner.cleanup()
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
+
+    def _stop_watching(self) -> None:
+        for listener in self._listeners:
+            asyncio.get_running_loop().remove_reader(listener)
 
     def _begin(self) -> None:
-        assert self._listener is not None
-        asyncio.get_running_loop().remove_reader(self._listener)
-        self._beginning = asyncio.ensure_future(self._serve(self._listener))
+        self._stop_watching()
+        self._beginning = asyncio.ensure_future(self._serve())
 
-    async def _serve(self, listener: socket.socket) -> None:
+    async def _serve(self) -> None:
         try:
             runner = await self._served()
             from aiohttp import web
 
-            await web.SockSite(runner, listener).start()
+            for listener in self._listeners:
+                # Clients wait in this backlog while the daemon is restarted.
+                await web.SockSite(runner, listener, backlog=socket.SOMAXCONN).start()
         except Exception:
             log.exception("Docker's clients cannot be served")
 

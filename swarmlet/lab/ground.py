@@ -140,12 +140,19 @@ class SeparateHosts:
             return None
         processes.remove_groups(host.group)
         daemon = Service("daemon", command, socket=str(node.socket), log=str(node.log))
+        # In the order of the init scripts. The node's sockets lie in its directory, in place of /run.
+        at = command.index("daemon")
+        opening = [*command[:at], "system", "sockets", *command[at + 1 :]]
+        sockets = Service("sockets", opening, socket="", log=str(node.log))
+        for path in node.directory.glob("swarmlet*.sock*"):
+            path.rmdir() if path.is_dir() else path.unlink()
         return hosts.boot(
             host,
             self._switch(),
             environment,
             log=node.log,
             images=self._layout.directory / images.DIRECTORY,
+            before_engine=[sockets] if self._has_engines else [],
             services=[daemon],
             plugged=not (node.directory / _CUT_FILE).exists(),
             root=roots.prepare(self._layout.root) if self._layout.root else None,

@@ -35,13 +35,15 @@ class Service:
     name: str
     command: list[str]
     socket: str
-    """The service counts as started when this socket answers."""
+    """The service counts as started when this socket answers. Empty: it runs to its end, once at boot."""
     log: str
     is_engine: bool = False
     images: str = ""
     """The directory of images that the engine loads before the next service starts."""
 
     def answers(self) -> bool:
+        if not self.socket:
+            return False
         return engine_answers(self.socket) if self.is_engine else _accepts(self.socket)
 
 
@@ -78,17 +80,17 @@ class Init:
 
     def run(self) -> None:
         """Never returns; raises ServiceFailed when a service does not start at boot."""
-        self._start_services()
+        self._start_services(is_boot=True)
         while True:
             if signal.SIGHUP in self._await_signals(None):
                 try:
-                    self._start_services()
+                    self._start_services(is_boot=False)
                 except ServiceFailed as error:
                     _say(str(error))
 
-    def _start_services(self) -> None:
+    def _start_services(self, *, is_boot: bool) -> None:
         for service in Plan.load(self._directory).services:
-            if service.name not in self._pids:
+            if service.name not in self._pids and (service.socket or is_boot):
                 self._start(service)
             if service.images:
                 for error in load_missing(service.socket, Path(service.images), self._directory):
@@ -114,6 +116,8 @@ class Init:
         while not service.answers():
             self._await_signals(_LOOK_SECONDS)
             if service.name not in self._pids:
+                if not service.socket:
+                    return
                 raise ServiceFailed(f"{service.name} ended instead of starting; see {service.log}")
             if time.monotonic() > deadline:
                 raise ServiceFailed(f"{service.name} did not start within {SERVICE_SECONDS_MAX:.0f} s")

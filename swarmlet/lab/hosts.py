@@ -148,6 +148,7 @@ def boot(
     *,
     log: Path,
     images: Path | None = None,
+    before_engine: Sequence[Service] = (),
     services: Sequence[Service] = (),
     plugged: bool = True,
     root: Root | None = None,
@@ -162,7 +163,8 @@ def boot(
     (host.directory / "docker.sock").unlink(missing_ok=True)
     for service in services:
         Path(service.socket).unlink(missing_ok=True)
-    started = [*(_engine(host, images, own_settings=root is not None) if engine else ()), *services]
+    engines = _engine(host, images, own_settings=root is not None) if engine else ()
+    started = [*before_engine, *engines, *services]
     Plan(host.name, started, shares_disk=root is None).save(host.directory)
     apart = ("--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc")
     command = ["unshare", *apart, "--propagation=slave", "--kill-child=KILL"]

@@ -10,7 +10,7 @@ import random
 import signal
 import socket
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -57,6 +57,7 @@ from swarmlet.node.founding import (
     root_for,
 )
 from swarmlet.node.keys import Locked
+from swarmlet.node.listeners import Listeners, refuse_waiting
 from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.manager import Manager
@@ -65,7 +66,7 @@ from swarmlet.node.networks import network_of, require_balancer
 from swarmlet.node.pages import make_dashboard
 from swarmlet.node.repair import check_has_log
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
-from swarmlet.node.servicemanager import READY, STOPPING, notify, take_address
+from swarmlet.node.servicemanager import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.node.vault import Vault
@@ -86,23 +87,25 @@ log = structlog.get_logger(__name__)
 
 def run(config: DaemonConfig) -> int:
     """Runs until told to stop; returns the exit status. Prints errors that stop the daemon to stderr."""
+    passed = take_sockets()
     try:
         configure_logging(config.log_level, config.log_format)
-        eventloop.run(_run(config))
+        eventloop.run(_run(config, passed))
     except (SwarmletError, OSError) as error:
         sys.stderr.write(f"swarmlet daemon: {reason_of(config.state_dir, error)}\n")
-        if not config.socket.exists():
+        if passed or not config.socket.exists():
             note_failure(config, error)
+        refuse_waiting(passed, config.socket, reason_of(config.state_dir, error))
         return 1
     return 0
 
 
-async def _run(config: DaemonConfig) -> None:
+async def _run(config: DaemonConfig, passed: Sequence[PassedSocket]) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     service_manager = take_address()
-    daemon = Daemon(config, rng=random.Random(os.urandom(16)))
+    daemon = Daemon(config, rng=random.Random(os.urandom(16)), passed=passed)
     async with serving_metrics(config.metrics_addr, daemon):
         try:
             await daemon.start()
@@ -121,13 +124,16 @@ async def _run(config: DaemonConfig) -> None:
 class Daemon:
     """One node: call `start`, `until` and `stop`. In between, its local socket is served."""
 
-    def __init__(self, config: DaemonConfig, *, rng: random.Random) -> None:
+    def __init__(
+        self, config: DaemonConfig, *, rng: random.Random, passed: Sequence[PassedSocket] = ()
+    ) -> None:
         self.hostname = config.hostname or socket.gethostname()
         self.state_dir = config.state_dir
         self._config = replace(config, hostname=self.hostname)
         self._rng = rng
         self._now = functools.partial(datetime.now, UTC)
         self._state = StateDir(config.state_dir)
+        self._listeners = Listeners(config.socket, config.docker_socket, config.socket_group, passed)
         self._server: Server | None = None
         self._serving = contextlib.AsyncExitStack()
         self._dashboard = make_dashboard(self._config, self)
@@ -150,6 +156,9 @@ class Daemon:
         """
         await require_balancer(self._config)
         self._state.note_version()
+        # First, since tasks may mount them.
+        await asyncio.to_thread(lambda: self._listeners.open(keep=bool(self.engine_url)))
+        self._listeners.attach()
         membership = self._state.membership()
         if membership is not None:
             try:
@@ -169,9 +178,11 @@ class Daemon:
             self.control,
             group=self._config.socket_group,
             commands=self._config.commands,
+            passed=self._listeners.local,
         )
         forget_failure(self._config)
-        await serve_docker_clients(self._config, self, self._serving)
+        self._listeners.announce_ready()
+        await serve_docker_clients(self._config, self._listeners, self, self._serving)
         await self._dashboard.start()
         log.info("daemon ready", socket=str(self._config.socket), version=__version__)
 
@@ -195,14 +206,17 @@ class Daemon:
 
     async def stop(self) -> None:
         if self._server is not None:
+            self._listeners.announce_restart()
             await self._server.stop(grace=0.2)
-            self._config.socket.unlink(missing_ok=True)
+            if self._listeners.local is None:
+                self._config.socket.unlink(missing_ok=True)
         await self._serving.aclose()
         await self._dashboard.stop()
         await self._changing.cancel()
         if self.swarm is not None:
             await self.swarm.stop()
         await asyncio.to_thread(memory_notes.tidy, self._state.path)
+        self._listeners.close()
         self._state.close()
 
     # ---- what the local socket offers

@@ -24,6 +24,7 @@ class Deputy:
     def __init__(self, attachments: Path, endpoints: Path) -> None:
         """The files that `network.attachments` and `agent.journal` write."""
         self._files = [str(attachments), str(endpoints)]
+        self._log = attachments.with_name("deputy.log")
         self._process: subprocess.Popen[bytes] | None = None
 
     def keep(self) -> None:
@@ -32,12 +33,15 @@ class Deputy:
         Call it only once DNS is redirected to this daemon: the predecessor's deputy exits then.
         """
         if self._process is None or self._process.poll() is not None:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, *self._files],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                start_new_session=True,
-            )
+            # Not the daemon's standard error: whoever reads that would wait for the deputy's end too.
+            with self._log.open("wb") as log:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", __name__, *self._files],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=log,
+                    start_new_session=True,
+                )
 
     def take_over(self) -> None:
         """Hands DNS to the deputy, as happens when this process ends.

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from swarmlet.api.addresses import split_address
-from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.secured import SecuredDoor, server_context
 from swarmlet.engineapi.server import EngineAPI
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.sockets import NOWHERE, docker_socket_beside, open_socket
+from swarmlet.node.listeners import Listeners
 
 if TYPE_CHECKING:
     from swarmlet.engineapi.node import Node
@@ -24,25 +23,25 @@ DOCKER_TLS_PORT: Final = 2376
 log = structlog.get_logger(__name__)
 
 
-async def serve_docker_clients(config: DaemonConfig, node: Node, serving: AsyncExitStack) -> None:
+async def serve_docker_clients(
+    config: DaemonConfig, listeners: Listeners, node: Node, serving: AsyncExitStack
+) -> None:
     """Serves them until `serving` is closed.
 
-    Raises FailedPrecondition when a configured socket or address cannot be served.
+    Raises FailedPrecondition when the configured address cannot be served.
     """
     context = server_context(config.docker_certs) if config.docker_tls_addr else None
-    listener = None
-    if config.docker_socket != NOWHERE:
-        path = Path(config.docker_socket) if config.docker_socket else docker_socket_beside(config.socket)
-        try:
-            listener = open_socket(path, group=config.socket_group, flag="--docker-socket")
-            serving.callback(path.unlink, missing_ok=True)
-        except FailedPrecondition as error:
-            if config.docker_socket:
-                raise
-            log.warning("Docker's clients are not served", reason=error.message)
-    if listener is None and context is None:
-        return
-    api = EngineAPI(listener, node)
+    for warning in listeners.warnings:
+        log.warning(warning)
+    for listener in listeners.unused:
+        log.warning(
+            "systemd listens at a socket that the daemon's flags do not name",
+            socket=listener.getsockname(),
+            what_to_do='run "swarmlet system install" again',
+        )
+        server = await asyncio.start_server(lambda _, writer: writer.close(), sock=listener)
+        serving.callback(server.close)
+    api = EngineAPI(listeners.docker, node)
     api.start()
     serving.push_async_callback(api.stop)
     if context is not None:

@@ -6,6 +6,7 @@ Only users who may open the socket's file reach it (root and the group that owns
 from __future__ import annotations
 
 import functools
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from pathlib import Path
@@ -84,12 +85,13 @@ async def serve_socket(
     *,
     group: str = "",
     commands: control_pb2_grpc.CommandsServicer | None = None,
+    passed: socket.socket | None = None,
 ) -> Server:
-    """Listens at `path`; members of `group` may connect too.
+    """Listens at `path`; members of `group` may connect too. Or serves the socket that systemd has `passed`.
 
     Raises FailedPrecondition if it cannot listen there, or another daemon does.
     """
-    listener = open_socket(path, group=group, flag="--socket")
+    listener = passed or open_socket(path, group=group, flag="--socket")
     server = Server()
     # The servicers use only those parts of gRPC's server and contexts that ours have too.
     as_grpc = cast(grpc.aio.Server, server)

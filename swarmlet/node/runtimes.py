@@ -15,8 +15,10 @@ from swarmlet.agent.journal import FileJournal
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.sockets import NOWHERE, docker_socket_of, task_socket_beside
 from swarmlet.node.statedir import RuntimeChoice, StateDir
 from swarmlet.runtime.base import Runtime
+from swarmlet.runtime.docker_socket import ApiSockets
 from swarmlet.runtime.engine_address import engine_url, socket_path
 from swarmlet.runtime.process import ProcessRuntime
 
@@ -95,7 +97,12 @@ def make_runtime(
     if choice.runtime == "docker":
         from swarmlet.runtime.docker import DockerRuntime
 
-        return DockerRuntime(config.docker_host, owner=owner, hostname=hostname)
+        runtime = DockerRuntime(config.docker_host, owner=owner, hostname=hostname)
+        engine = socket_path(engine_url(config.docker_host))
+        if engine is not None and config.docker_socket != NOWHERE:
+            swarm = docker_socket_of(config.socket, config.docker_socket)
+            runtime.api_sockets = ApiSockets(engine, swarm, task_socket_beside(config.socket))
+        return runtime
     markers = {name: os.environ[name] for name in LAB_MARKERS if name in os.environ}
     return ProcessRuntime(directory, owner=owner, hostname=hostname, environment=markers)
 

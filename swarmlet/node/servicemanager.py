@@ -1,16 +1,37 @@
-"""Notifies the service manager that started the daemon: systemd's readiness protocol, sd_notify(3)."""
+"""systemd's protocols with the daemon: readiness, sd_notify(3), and passed sockets, sd_listen_fds(3)."""
 
 from __future__ import annotations
 
 import os
 import socket
+from itertools import zip_longest
+from typing import NamedTuple
 
 import structlog
 
 READY = "READY=1"
 STOPPING = "STOPPING=1"
 
+_FIRST_PASSED = 3
+
 log = structlog.get_logger(__name__)
+
+
+class PassedSocket(NamedTuple):
+    name: str
+    socket: socket.socket
+
+
+def take_sockets() -> list[PassedSocket]:
+    """The sockets that the service manager has opened. Tasks inherit neither them nor word of them."""
+    pid, count, names = (os.environ.pop(f"LISTEN_{name}", "") for name in ("PID", "FDS", "FDNAMES"))
+    if pid != str(os.getpid()) or not count.isdecimal():
+        return []
+    passed = []
+    for number, name in zip_longest(range(int(count)), names.split(":")[: int(count)]):
+        os.set_inheritable(_FIRST_PASSED + number, False)
+        passed.append(PassedSocket(name or "", socket.socket(fileno=_FIRST_PASSED + number)))
+    return passed
 
 
 def take_address() -> str:

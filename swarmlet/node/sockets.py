@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import grp
 import os
 import socket
@@ -15,22 +16,34 @@ NOWHERE = "none"
 """Used instead of a path: no socket for Docker's clients."""
 
 
-def open_socket(path: Path, *, group: str, flag: str) -> socket.socket:
+def open_socket(path: Path, *, group: str, flag: str, bound: socket.socket | None = None) -> socket.socket:
     """A socket bound at `path`, replacing a stale one; errors name `flag`, which chooses another path.
 
-    Raises FailedPrecondition when it cannot be bound, or another program answers there.
+    One that is `bound` there already only gets its group. Raises FailedPrecondition when it cannot be
+    bound, or another program answers there.
     """
     owners = _group_id(group) if group else None
     try:
-        make_directory(path.parent)
-        _remove_stale_socket(path, flag)
-        listener = bind_private(path)
+        if bound is None:
+            make_directory(path.parent)
+            _remove_stale_socket(path, flag)
+            bound = bind_private(path)
         if owners is not None:
             os.chown(path, -1, owners)
-            path.chmod(0o660)
+        path.chmod(0o600 if owners is None else 0o660)
     except OSError as error:
         raise FailedPrecondition(f"cannot listen on {path}: {error.strerror or error}") from error
-    return listener
+    return bound
+
+
+def docker_socket_of(path: Path, docker_socket: str) -> Path:
+    """Where a daemon with these values of --socket and --docker-socket serves Docker's clients."""
+    return Path(docker_socket).absolute() if docker_socket else docker_socket_beside(path)
+
+
+def task_socket_beside(path: Path) -> Path:
+    """Where a daemon with this socket serves the tasks that mount the engine's."""
+    return path.with_suffix(".d") / "tasks"
 
 
 def docker_socket_beside(path: Path) -> Path:
@@ -44,7 +57,12 @@ def docker_socket_beside(path: Path) -> Path:
 
 def _remove_stale_socket(path: Path, flag: str) -> None:
     """Removes a stale socket. Raises FailedPrecondition if a program answers there, or for other files."""
+    # An engine makes an empty directory where a container wants to mount what is not there.
+    with contextlib.suppress(OSError):
+        path.rmdir()
     with socket.socket(socket.AF_UNIX) as probe:
+        # A program that accepts nothing would keep the probe waiting.
+        probe.setblocking(False)
         try:
             probe.connect(str(path))
         except FileNotFoundError:

@@ -211,7 +211,18 @@ class DockerController(Controller):
             await self._runtime.engine.call_long(APIClient.start, container.id)
 
     async def wait(self) -> None:
-        await self._until_ended(await self._known())
+        container = await self._known()
+        if await self._has_lost_its_socket(container):
+            await self.shutdown()
+            raise TaskFailed("task: the socket that it had mounted was replaced", container.exit_code)
+        await self._until_ended(container)
+
+    async def _has_lost_its_socket(self, container: Container) -> bool:
+        """As after a restart of the socket unit. Not for a task that no other would replace."""
+        sockets, spec = self._runtime.api_sockets, self._task.spec
+        if spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or not spec.container_spec.mounts:
+            return False
+        return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
 
     async def shutdown(self) -> None:
         container = await self._told_to_end()
@@ -335,6 +346,8 @@ class DockerController(Controller):
         )
         config = on_networks(config, endpoints)
         await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
+        if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
+            config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
         pull_auth = self._task.spec.container_spec.pull_auth
         await self._runtime.images.provide(config["Image"], pull_auth, self._progress)
         try:

@@ -22,6 +22,7 @@ from swarmlet.runtime.docker_engine import Engine
 from swarmlet.runtime.docker_images import Images
 from swarmlet.runtime.docker_info import Confinement, confinement_of
 from swarmlet.runtime.docker_networks import EngineNetworks
+from swarmlet.runtime.docker_socket import ApiSockets
 from swarmlet.runtime.life import Life
 from swarmlet.runtime.task_files import TaskFiles
 
@@ -76,6 +77,8 @@ class Containers:
 
     def __init__(self, url: str | None, *, owner: str) -> None:
         self.owner = owner
+        self.api_sockets: ApiSockets | None = None
+        """None: mounts of the engine's socket stay as they are."""
         self.engine_changed: Callable[[], None] = lambda: None
         """Called when the engine is lost, and when it, or another version of it, is back."""
         self.engine = Engine(

@@ -40,7 +40,7 @@ async def docker(private_engine: PrivateEngine, tmp_path: Path) -> AsyncIterator
     """`docker ...` at a node's socket; what it prints. It must succeed."""
     path = tmp_path / "docker.sock"
     node = FakeNode(make_desk(), runtime="docker", engine_url=private_engine.url)
-    api = EngineAPI(open_socket(path, group="", flag="--docker-socket"), node)
+    api = EngineAPI([open_socket(path, group="", flag="--docker-socket")], node)
     api.start()
     # Without the plugin for BuildKit, which not every machine has.
     environment = {"DOCKER_HOST": f"unix://{path}", "DOCKER_CONFIG": str(tmp_path), "DOCKER_BUILDKIT": "0"}
@@ -104,7 +104,7 @@ async def test_commands_say_what_they_say_on_dockers_own_swarm(
             Node("engine", "10.0.0.1", private_engine.directory / "docker.sock"),
         )
     )
-    api = EngineAPI(open_socket(path, group="", flag="--docker-socket"), fake)
+    api = EngineAPI([open_socket(path, group="", flag="--docker-socket")], fake)
     api.start()
     try:
         with a_swarm_of(theirs):

@@ -91,7 +91,8 @@ class Server:
     async def serve(self, listener: socket.socket) -> None:
         """Serves at a socket that is bound, and is closed with the server."""
         loop = asyncio.get_running_loop()
-        self._listening = await loop.create_unix_server(self.accept, sock=listener)
+        # From Python 3.13 on, `create_unix_server` removes the file at the end, which may be systemd's.
+        self._listening = await loop.create_server(self.accept, sock=listener)
 
     async def stop(self, grace: float = 0.0) -> None:
         """Takes no more calls, gives those at work `grace` seconds, and cancels what is left."""

@@ -96,7 +96,7 @@ async def test_a_reader_who_vanishes_is_noticed_without_a_new_line(tmp_path: Pat
     desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(tmp_path / "s"))
-    api = EngineAPI(listener, FakeNode(desk))
+    api = EngineAPI([listener], FakeNode(desk))
     api.start()
     try:
         reader, writer = await asyncio.open_unix_connection(tmp_path / "s")

@@ -52,7 +52,7 @@ def known(tmp_path: Path) -> Path:
 @pytest.fixture
 async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
     node = FakeNode(make_desk(a_service("web")), runtime="docker", engine_url=engine.url)
-    api = EngineAPI(None, node)
+    api = EngineAPI([], node)
     api.start()
     door = SecuredDoor(server_context(known), api.connect)
     await door.start("127.0.0.1", 0)
@@ -131,7 +131,7 @@ def is_probed(port: int) -> bool:
 async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(known: Path) -> None:
     desk = make_desk(a_service("web"))
     desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
-    api = EngineAPI(None, FakeNode(desk))
+    api = EngineAPI([], FakeNode(desk))
     door = SecuredDoor(server_context(known), api.connect)
     await door.start("127.0.0.1", 0)
     context = ssl.create_default_context(cafile=known / "ca.pem")

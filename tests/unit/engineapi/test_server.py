@@ -30,7 +30,7 @@ async def path(tmp_path: Path) -> AsyncIterator[Path]:
     left_over.bind(str(path))
     left_over.close()
     api = EngineAPI(
-        open_socket(path, group="", flag="--docker-socket"), FakeNode(make_desk(a_service("web")))
+        [open_socket(path, group="", flag="--docker-socket")], FakeNode(make_desk(a_service("web")))
     )
     api.start()
     yield path

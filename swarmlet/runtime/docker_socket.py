@@ -1,0 +1,76 @@
+"""Gives the swarm's socket to tasks that mount the engine's.
+
+In Docker's swarm mode both are the same socket, and programs like Traefik rely on that. Only the container's
+mount changes, not the task's spec. Blocking: a mount's source may be on a slow file system.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any, Final
+
+from swarmlet.runtime.base import TaskRejected
+
+SOCKET_LABEL: Final = "io.swarmlet.docker-socket"
+"""A container label: "engine" gives the task the engine's socket, "swarm" is the default."""
+USUAL_PATHS: Final = (Path("/var/run/docker.sock"), Path("/run/docker.sock"))
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class ApiSockets:
+    engine: Path
+    swarm: Path
+    """The daemon's socket for the host's clients."""
+    for_tasks: Path
+    """The daemon's socket for tasks."""
+
+    def redirected(self, config: Json) -> Json:
+        """The container's configuration with the right socket. Raises TaskRejected or OSError."""
+        choice = config["Labels"].get(SOCKET_LABEL, "swarm")
+        if choice not in ("swarm", "engine"):
+            raise TaskRejected(f'invalid label {SOCKET_LABEL}={choice}: want "swarm" or "engine"')
+        wanted = self.for_tasks if choice == "swarm" else self.engine
+        if not wanted.is_socket():
+            return config
+        given = config["HostConfig"]["Mounts"]
+        mounts = [each for mount in given for each in self._redirected(mount, wanted, given)]
+        if mounts != given and wanted == self.for_tasks:
+            # Whoever could use the engine's socket in the container can use this one, and nobody else.
+            engine = self.engine.stat()
+            os.chown(wanted, -1, engine.st_gid)
+            wanted.chmod(stat.S_IMODE(engine.st_mode))
+        return config | {"HostConfig": config["HostConfig"] | {"Mounts": mounts}}
+
+    def is_cut_off(self, inspected: Mapping[str, Any]) -> bool:
+        """Whether a running container has mounted a socket of the daemon that was since removed."""
+        ours = {os.path.realpath(path) for path in (self.swarm, self.for_tasks)}
+        sources = {os.path.realpath(mount.get("Source") or "/") for mount in inspected.get("Mounts") or ()}
+        removed = tuple(f"/{Path(path).name}//deleted" for path in ours & sources)
+        with contextlib.suppress(OSError):
+            if removed:
+                mounts = Path(f"/proc/{inspected['State']['Pid']}/mountinfo").read_text(errors="replace")
+                return any(line.split()[3].endswith(removed) for line in mounts.splitlines())
+        return False
+
+    def _redirected(self, mount: Json, wanted: Path, given: list[Json]) -> list[Json]:
+        if mount.get("Type", "bind") != "bind":
+            return [mount]
+        source = Path(os.path.realpath(mount.get("Source") or "/"))
+        sockets = {Path(os.path.realpath(path)) for path in (self.engine, *USUAL_PATHS)}
+        if source in sockets:
+            return [mount | {"Source": str(wanted)}]
+        # A mount of the directory. Where it is shared, a mount inside it would show on the host too.
+        if "shared" in (mount.get("BindOptions") or {}).get("Propagation", ""):
+            return [mount]
+        inside = sorted(path.name for path in sockets if path.parent == source and path.is_socket())
+        targets = [PurePosixPath(mount["Target"], name) for name in inside]
+        taken = {PurePosixPath(each["Target"]) for each in given}
+        added = {"Type": "bind", "Source": str(wanted), "ReadOnly": True}
+        return [mount, *(added | {"Target": str(target)} for target in targets if target not in taken)]
