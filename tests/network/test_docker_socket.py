@@ -135,6 +135,9 @@ def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:
     image = io.BytesIO()
     with tarfile.open(fileobj=image, mode="w", dereference=True) as tar:
         tar.add(TRAEFIK, "traefik")
+        # It needs no library, but the loader.
+        for loader in Path("/").glob("lib*/ld-linux*"):
+            tar.add(loader)
     with closing(docker.APIClient(host.lab.ground.engine_url(host.node), timeout=300)) as engine:
         entrypoint = f'ENTRYPOINT ["/traefik", {TRAEFIK_FLAGS}]'
         engine.import_image_from_data(image.getvalue(), "traefik", "v3", changes=[entrypoint])
