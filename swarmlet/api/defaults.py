@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 
+CLUSTER_NAME = "default"
+"""The only name that a swarm can have, as in Docker."""
 RESTART_DELAY_NS = 5 * 10**9
 UPDATE_MONITOR_NS = 5 * 10**9
 STICKY_WAIT_NS = 300 * 10**9

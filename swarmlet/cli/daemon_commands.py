@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -19,7 +18,6 @@ from typing import Any
 import click
 from click.shell_completion import get_completion_class, split_arg_string
 
-import swarmlet
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
 from swarmlet.cli.delegation import SHELLS, is_delegated
@@ -28,6 +26,7 @@ from swarmlet.cli.formatting import STREAMS
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.root import cli
 from swarmlet.cli.terminal import escaped
+from swarmlet.node.managercode import is_replaced
 
 _OF_THE_PROGRAM = ("lab",)
 """Nouns whose completion depends on the environment of the user's program."""
@@ -44,7 +43,6 @@ class DaemonCommands(CommandsServicer):
             host=str(socket), timeout_seconds=_SECONDS_MAX, answer_bytes_max=_ANSWER_BYTES_MAX
         )
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="command")
-        self._code = _code_on_disk()
 
     async def Run(self, request: pb.RunCommandRequest, context: Any) -> pb.CommandPrinted:  # noqa: N802
         if not is_delegated(request.words):
@@ -59,19 +57,9 @@ class DaemonCommands(CommandsServicer):
         return await self._in_thread(partial(_complete, self._options, request))
 
     async def _in_thread(self, command: Callable[[], pb.CommandPrinted]) -> pb.CommandPrinted:
-        if _code_on_disk() != self._code:
-            # Another version was installed: what is imported from here on would not match this process.
+        if is_replaced():
             return pb.CommandPrinted()
         return await asyncio.get_running_loop().run_in_executor(self._threads, command)
-
-
-def _code_on_disk() -> tuple[int, int] | None:
-    """Identifies the installed code: changes once another version is installed."""
-    try:
-        found = os.stat(swarmlet.__file__)  # noqa: PTH116 - asked before each command
-    except OSError:
-        return None
-    return found.st_ino, found.st_mtime_ns
 
 
 def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:

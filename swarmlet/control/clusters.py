@@ -6,6 +6,7 @@ import random
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.provided import provided_root
@@ -16,8 +17,6 @@ from swarmlet.control.volumes import require_claims
 from swarmlet.raft.engine import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-
-DEFAULT_NAME = "default"
 
 
 class Clusters(Part):
@@ -89,7 +88,7 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
     if spec.dispatcher.heartbeat_period_ns < 0:
         raise InvalidArgument("heartbeat time period cannot be a negative duration")
     validate_allowed(list(spec.allowed_privileges))
-    if spec.name != DEFAULT_NAME:
+    if spec.name != CLUSTER_NAME:
         raise InvalidArgument("modification of cluster name is not allowed")
 
 

@@ -17,7 +17,7 @@ import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -25,7 +25,6 @@ from swarmlet.api import pb
 from swarmlet.api.background import cancel
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
-from swarmlet.control.control import Control
 from swarmlet.control.grpc import ConnectionLost, call, converse, stream
 from swarmlet.control.interface import (
     A,
@@ -41,7 +40,10 @@ from swarmlet.control.interface import (
     Unary,
 )
 from swarmlet.control.majority import is_certainly_lost, no_leader
-from swarmlet.raft.agreement import Agreement
+
+if TYPE_CHECKING:
+    from swarmlet.control.control import Control
+    from swarmlet.raft.agreement import Agreement
 
 log = structlog.get_logger(__name__)
 

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.addresses import host_of
+from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.ids import new_id
@@ -22,7 +23,6 @@ from swarmlet.ca import tokens
 from swarmlet.ca.root import CERT_EXPIRY_MIN, NODE_LIFETIME, RootCA
 from swarmlet.ca.rotation import tls_info
 from swarmlet.control.clusters import (
-    DEFAULT_NAME,
     set_unlock_key,
     the_cluster,
     validate_cluster_spec,
@@ -171,7 +171,7 @@ def initial_spec(
     options: pb.SwarmInitRequest, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN
 ) -> pb.ClusterSpec:
     """The cluster's spec: Docker's defaults, but a heartbeat of 1 s. Raises InvalidArgument."""
-    spec = pb.ClusterSpec(name=DEFAULT_NAME)
+    spec = pb.ClusterSpec(name=CLUSTER_NAME)
     has_limit = options.HasField("task_history_limit")
     spec.orchestration.task_history_retention_limit = (
         options.task_history_limit if has_limit else TASK_HISTORY_LIMIT

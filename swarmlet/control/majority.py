@@ -6,11 +6,14 @@ Based on what this one manager sees. Used by `forward`; `grpc` marks these error
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable, UnknownOutcome
-from swarmlet.raft.agreement import Agreement
-from swarmlet.store.tables import Tables
+
+if TYPE_CHECKING:
+    from swarmlet.raft.agreement import Agreement
+    from swarmlet.store.tables import Tables
 
 CERTAIN_SECONDS = 10.0
 """After a majority has been unreachable for this long, calls no longer wait for it."""

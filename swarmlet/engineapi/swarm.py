@@ -8,9 +8,9 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.addresses import DEFAULT_PORT, host_of
+from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.dockerjson import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.control.clusters import DEFAULT_NAME, validate_cluster_changes, validate_cluster_spec
 from swarmlet.engineapi.answers import answer, done
 from swarmlet.engineapi.asked import flag, json_of, object_version, strict_flag
 from swarmlet.engineapi.node import control_of, node_of
@@ -81,6 +81,9 @@ async def init(request: web.Request) -> web.Response:
         asked.task_history_limit = spec.orchestration.task_history_retention_limit
     node = node_of(request)
     if asked.force_new_cluster:
+        # Only managers load it.
+        from swarmlet.control.clusters import validate_cluster_changes, validate_cluster_spec
+
         # Before the other managers lose their votes.
         validate_cluster_spec(spec)
         validate_cluster_changes(spec, pb.ClusterSpec())
@@ -108,7 +111,7 @@ async def _complete(request: web.Request, spec: pb.ClusterSpec) -> None:
 def _cluster_spec(given: object) -> pb.ClusterSpec:
     """Docker has one name for all, which clients may leave out."""
     spec = from_docker(pb.ClusterSpec, given)
-    spec.name = spec.name or DEFAULT_NAME
+    spec.name = spec.name or CLUSTER_NAME
     return spec
 
 

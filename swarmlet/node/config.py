@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarmlet.api.addresses import DEFAULT_PORT
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
 from swarmlet.ca.root import CERT_EXPIRY_MIN
-from swarmlet.raft.engine import RaftSettings
+
+if TYPE_CHECKING:
+    from swarmlet.raft.engine import RaftSettings
 
 DOCKER_CERTS = Path("/etc/swarmlet/docker")
 
@@ -51,4 +54,5 @@ class DaemonConfig:
     """PEM file, the server's certificate first; None: the swarm signs one."""
     dashboard_key: Path | None = None
     """PEM file; None: the key is in the certificate's file."""
-    raft: RaftSettings = field(default_factory=RaftSettings)
+    raft: RaftSettings | None = None
+    """None: the defaults."""

@@ -13,7 +13,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -35,7 +35,7 @@ from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.absent import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.node import eventloop
+from swarmlet.node import eventloop, managercode
 from swarmlet.node.advertise import (
     advertise_address,
     at_its_address,
@@ -43,37 +43,26 @@ from swarmlet.node.advertise import (
     nobody_there,
     requested_listen_address,
 )
-from swarmlet.node.cautions import lone_manager_warnings, manager_leave_warning
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.disaster import backup, found_from_backup, make_group_of_one, received, restored_store
 from swarmlet.node.dockerclients import serve_docker_clients
 from swarmlet.node.failure import forget_failure, note_failure, reason_of
-from swarmlet.node.founding import (
-    apply_settings,
-    check_forced,
-    first_manager,
-    found_cluster,
-    founded,
-    root_for,
-)
 from swarmlet.node.keys import Locked
+from swarmlet.node.lazydashboard import LazyDashboard
 from swarmlet.node.listeners import Listeners, refuse_waiting
 from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
-from swarmlet.node.manager import Manager
 from swarmlet.node.metrics.server import serving_metrics
 from swarmlet.node.networks import network_of, require_balancer
-from swarmlet.node.pages import make_dashboard
-from swarmlet.node.repair import check_has_log
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
 from swarmlet.node.servicemanager import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.node.vault import Vault
-from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.node import bootstrap
 from swarmlet.runtime import memory_notes
 from swarmlet.runtime.base import Runtime
+
+if TYPE_CHECKING:
+    from swarmlet.node.manager import Manager
 
 ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "swarmlet swarm leave" '
@@ -136,7 +125,7 @@ class Daemon:
         self._listeners = Listeners(config.socket, config.docker_socket, config.socket_group, passed)
         self._server: Server | None = None
         self._serving = contextlib.AsyncExitStack()
-        self._dashboard = make_dashboard(self._config, self)
+        self._dashboard = LazyDashboard(self._config, self)
         self.swarm: SwarmNode | None = None
         self._locked: Membership | None = None
         self._busy = asyncio.Lock()
@@ -258,24 +247,32 @@ class Daemon:
         if request.force_new_cluster:
             return await self._changing.see_through(self._make_alone(request))
         async with self._outside_a_swarm():
+            await managercode.load()
+            from swarmlet.node import founding
+
             listen = requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
             choice = await decide(self._config)
-            root = root_for(request, self._config, self._now())
+            root = founding.root_for(request, self._config, self._now())
             identity = await asyncio.to_thread(
-                first_manager, root, new_id(self._rng), request.cert_expiry_ns, self._now(), self._rng
+                founding.first_manager,
+                root,
+                new_id(self._rng),
+                request.cert_expiry_ns,
+                self._now(),
+                self._rng,
             )
             membership = self._membership(identity, address, (address,), request.advertise_addr, listen)
             lock = pb.ManagerLock()
             if request.auto_lock:
                 lock.unlock_key = unlockkey.generate(random.SystemRandom())
             async with self._new_vault(choice, identity, lock) as vault:
-                files = RaftFiles(self._state.raft, vault.keys.ring)
-                bootstrap(files, pb.RaftMember(node_id=identity.node_id, address=address))
-                files.journal.close()
+                founding.found_group(
+                    self._state, vault, pb.RaftMember(node_id=identity.node_id, address=address)
+                )
                 swarm = await self._enter(identity, membership, vault)
-                await found_cluster(swarm, root, request, lock, self._config)
-                response = await founded(swarm, pb.SwarmInitResponse)
+                await founding.found_cluster(swarm, root, request, lock, self._config)
+                response = await founding.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
                 response.warnings.append(nobody_there(address))
             response.runtime_note = sentence(choice)
@@ -333,6 +330,8 @@ class Daemon:
             if swarm is None:
                 raise Unavailable(NOT_PART_OF_A_SWARM)
             if swarm.manager is not None and not request.force:
+                from swarmlet.node.quorumwarnings import manager_leave_warning
+
                 raise FailedPrecondition(manager_leave_warning(swarm.manager.raft))
             warning = await swarm.leave_group()
             await swarm.remove_tasks()
@@ -370,12 +369,14 @@ class Daemon:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._alone_at_work():
             swarm, manager = self._managing()
+            from swarmlet.node import disaster, founding, quorumwarnings
+
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, listen_address(before, self._config)
             address = self._advertise(advertise_addr, listen) if advertise_addr else before.advertise_addr
             # Before the other managers lose their votes.
-            check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
-            warnings = lone_manager_warnings(manager.raft)
+            founding.check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
+            warnings = quorumwarnings.lone_manager_warnings(manager.raft)
             # Saved first: after a crash, the old log with a new address only means a manager that has moved.
             # The others' addresses would only delay this node's agent on its way to its leader.
             membership = replace(before, advertise_addr=address, managers=(address,))
@@ -387,7 +388,7 @@ class Daemon:
                 # Awaited even if cancelled: nothing else may open the log while the thread works on it.
                 await to_the_end(
                     asyncio.to_thread(
-                        make_group_of_one,
+                        disaster.make_group_of_one,
                         self._state.raft,
                         swarm.vault.keys.ring,
                         node_id=before.node_id,
@@ -403,10 +404,10 @@ class Daemon:
                 raise
             log.warning("this manager continues as the only manager", was_with=[*before.managers])
             alone = await self._enter(swarm.identity, membership, swarm.vault)
-            response = await founded(alone, pb.SwarmInitResponse)
+            response = await founding.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
             await alone.renew_expired()
-            await apply_settings(request, self.control(), before.node_id)
+            await founding.apply_settings(request, self.control(), before.node_id)
             return response
 
     def _managing(self) -> tuple[SwarmNode, Manager]:
@@ -420,27 +421,32 @@ class Daemon:
     def backup(self) -> AsyncGenerator[pb.BackupResponse, None]:
         """The cluster's state; on managers only."""
         swarm, manager = self._managing()
+        from swarmlet.node.disaster import backup
+
         return backup(manager, cluster_id=swarm.identity.cluster_id, now=self._now)
 
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
-            first, state = await received(requests)
+            await managercode.load()
+            from swarmlet.node import disaster, founding
+
+            first, state = await disaster.received(requests)
             listen = self._config.listen_addr
             address = self._advertise(first.advertise_addr, listen)
             choice = await decide(self._config)
             now, rng = self._now(), random.SystemRandom()
-            store = await asyncio.to_thread(restored_store, first.header, state, now=now, rng=rng)
+            store = await asyncio.to_thread(disaster.restored_store, first.header, state, now=now, rng=rng)
             cluster = store.view.cluster()
             assert cluster is not None
             root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
             expiry_ns = cluster.spec.ca_config.node_cert_expiry_ns
-            identity = await asyncio.to_thread(first_manager, root, cluster.id, expiry_ns, now, rng)
+            identity = await asyncio.to_thread(founding.first_manager, root, cluster.id, expiry_ns, now, rng)
             membership = self._membership(identity, address, (address,), first.advertise_addr, listen)
             lock = pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)
             async with self._new_vault(choice, identity, lock) as vault:
                 await asyncio.to_thread(
-                    found_from_backup,
+                    disaster.found_from_backup,
                     self._state.raft,
                     vault.keys.ring,
                     first.header,
@@ -452,7 +458,7 @@ class Daemon:
                     rng=rng,
                 )
                 swarm = await self._enter(identity, membership, vault)
-                return await founded(swarm, pb.RestoreResponse)
+                return await founding.founded(swarm, pb.RestoreResponse)
 
     # ---- into a swarm and out of it
 
@@ -482,6 +488,9 @@ class Daemon:
         """Starts the node in its swarm. Raises Locked, InvalidUnlockKey, or what else prevents the start."""
         vault, identity = await asyncio.to_thread(Vault.open, self._state, membership.node_id, unlock_key)
         if identity.role == pb.NODE_ROLE_MANAGER:
+            await managercode.load()
+            from swarmlet.node.repair import check_has_log
+
             check_has_log(self._state, membership)
         await self._enter(identity, self._at_its_address(membership), vault)
 

@@ -23,7 +23,11 @@ from swarmlet.control.initial import address_plan, initial_spec, write_initial_c
 from swarmlet.control.interface import ControlInterface
 from swarmlet.node.advertise import requested_listen_address
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.statedir import StateDir
 from swarmlet.node.swarm import SwarmNode
+from swarmlet.node.vault import Vault
+from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.node import bootstrap
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
@@ -120,6 +124,13 @@ def first_manager(
         lifetime=node_lifetime(cert_expiry_ns),
     )
     return Identity.from_pem(certificate_pem=certificate, key_pem=key, root_pem=root.certificate_pem)
+
+
+def found_group(state: StateDir, vault: Vault, member: pb.RaftMember) -> None:
+    """Writes the log of a raft group that has only this member."""
+    files = RaftFiles(state.raft, vault.keys.ring)
+    bootstrap(files, member)
+    files.journal.close()
 
 
 async def found_cluster(

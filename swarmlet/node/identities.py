@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 import grpc
 import structlog
@@ -23,8 +24,10 @@ from swarmlet.ca.authorize import Peer
 from swarmlet.ca.credentials import channel
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, split_certificates
-from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.node.cautions import way_back
+
+if TYPE_CHECKING:
+    from swarmlet.control.certificates import CertificateAuthority
 
 CALL_SECONDS_MAX = 10.0
 RETRY_SECONDS_MIN = 0.2

@@ -54,11 +54,13 @@ from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.keykeeper import KeyKeeper
 from swarmlet.node.membership import ManagerKeeper, MembershipServicer
 from swarmlet.node.standing import PeerGuard, Standing
 from swarmlet.node.statedir import StateDir
-from swarmlet.node.vault import KeyKeeper, Vault
+from swarmlet.node.vault import Vault
 from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.store.store import Store
@@ -104,7 +106,7 @@ class Manager:
             files=self._files,
             machine=self.store,
             transport=self._transport,
-            settings=config.raft,
+            settings=config.raft or RaftSettings(),
             rng=rng,
             address=advertise_addr,
         )

@@ -1,7 +1,7 @@
 """This node in its swarm: always an agent, and a manager while the node has that role.
 
 Follows the role that the cluster wants. An error that the node cannot survive (a disk that fails to
-store the managers' log) ends the daemon.
+store the managers' log) ends the daemon. The manager's code is imported where it is used: see `managercode`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -29,21 +29,18 @@ from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.peers import Dialer
 from swarmlet.control.majority import CERTAIN_SECONDS, lost_seconds
+from swarmlet.node import managercode
 from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.cautions import no_answer, way_back
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.identities import IdentityKeeper
-from swarmlet.node.manager import Manager
-from swarmlet.node.membership import RefusedByLeader, join_group, leave_group, left_behind_warning
 from swarmlet.node.networks import network_of, remembered_tables
-from swarmlet.node.repair import with_remedy
 from swarmlet.node.statedir import Membership, StateDir
 from swarmlet.node.vault import Vault
-from swarmlet.raft.directory import LogDiverged, note_diverged
-from swarmlet.raft.journal import JournalCorrupt
-from swarmlet.raft.node import RaftStopped
-from swarmlet.raft.snapshot import SnapshotCorrupt
 from swarmlet.runtime.base import Runtime, Usage
+
+if TYPE_CHECKING:
+    from swarmlet.node.manager import Manager
 
 RETRY_SECONDS = 1.0
 SAVE_AGAIN_SECONDS = 10.0
@@ -94,7 +91,7 @@ class SwarmNode:
         self._role = RoleFollower(
             certified=lambda: self.identity.role,
             has_manager=lambda: self.manager is not None,
-            renew=self._keeper.renew,
+            renew=self._prepare_role,
             begin_manager=self._start_manager,
         )
         self._tasks: set[asyncio.Task[None]] = set()
@@ -239,6 +236,8 @@ class SwarmNode:
         await cancel(*joining)
         if self.manager is None or len(self.manager.raft.members) < 2:
             return ""
+        from swarmlet.node.membership import leave_group, left_behind_warning
+
         try:
             others = [a for a in self.membership.managers if a != self.manager.address]
             await leave_group(others, self.manager.raft, self._keeper.any_manager)
@@ -290,7 +289,19 @@ class SwarmNode:
 
     # ---- the manager's half
 
+    async def _prepare_role(self) -> None:
+        # First, so that a node that cannot load it stays a worker by its certificate.
+        await managercode.load()
+        await self._keeper.renew()
+
     async def _start_manager(self) -> None:
+        await managercode.load()
+        from swarmlet.node.manager import Manager
+        from swarmlet.node.repair import with_remedy
+        from swarmlet.raft.directory import LogDiverged
+        from swarmlet.raft.journal import JournalCorrupt
+        from swarmlet.raft.snapshot import SnapshotCorrupt
+
         try:
             manager = Manager(
                 config=self._config,
@@ -315,6 +326,10 @@ class SwarmNode:
             self._spawn(self._join_group(manager), "join")
 
     async def _run_manager(self, manager: Manager) -> None:
+        from swarmlet.node.repair import with_remedy
+        from swarmlet.raft.directory import LogDiverged, note_diverged
+        from swarmlet.raft.node import RaftStopped
+
         try:
             await manager.run()
         except RaftStopped as error:
@@ -356,6 +371,8 @@ class SwarmNode:
 
         After UnknownOutcome the node must stay in the swarm, where it keeps trying.
         """
+        from swarmlet.node.membership import RefusedByLeader
+
         manager = self.manager
         assert manager is not None
         try:
@@ -371,6 +388,8 @@ class SwarmNode:
             ) from error
 
     async def _join_group(self, manager: Manager) -> None:
+        from swarmlet.node.membership import RefusedByLeader
+
         # The manager's own log does not tell when it has joined: until it is complete, it may show old
         # members.
         while self.manager is manager:
@@ -390,6 +409,8 @@ class SwarmNode:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _try_join(self, manager: Manager) -> None:
+        from swarmlet.node.membership import join_group
+
         member = pb.RaftMember(node_id=self.identity.node_id, address=manager.address)
         if manager.raft.is_leader:
             # This manager has moved to another address, and still found a majority.

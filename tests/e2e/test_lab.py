@@ -49,10 +49,10 @@ def test_a_daemon_runs_short_commands_for_the_program(
 
 
 FOR_SOME_DAEMONS = {
-    *("aiohttp", "docker", "importlib.metadata", "prometheus_client", "psutil", "pygments", "pyroute2"),
+    *("docker", "importlib.metadata", "prometheus_client", "psutil", "pygments", "pyroute2"),
     *("requests", "rich.console", "yaml"),
 }
-"""What a daemon imports when somebody first asks for what needs it."""
+"""What a daemon imports when somebody first asks for what needs it. Joining needs aiohttp."""
 
 
 def test_daemons_start_and_join_without_what_only_some_need(short_tmp: Path) -> None:

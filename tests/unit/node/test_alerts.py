@@ -18,7 +18,7 @@ from swarmlet.api import pb
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics.catalogue import Metric, Sheet, all_metrics
 from swarmlet.node.metrics.exposition import exposition
-from swarmlet.node.metrics.values import tell_cluster
+from swarmlet.node.metrics.managers import tell_cluster
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_node, a_service, a_task, make_store
 from tests.unit.dispatcher.fakes import leading

@@ -18,9 +18,9 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.api.localsocket import failure_beside
 from swarmlet.ca.identity import Identity
 from swarmlet.node import daemon
-from swarmlet.node.cautions import manager_leave_warning
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.networks import NodeNetwork
+from swarmlet.node.quorumwarnings import manager_leave_warning
 from swarmlet.node.statedir import Membership, RuntimeChoice
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.node import RaftNode
@@ -252,8 +252,8 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
             stop=stop,
         ),
     )
-    monkeypatch.setattr(daemon, "make_group_of_one", write)
-    monkeypatch.setattr(daemon, "lone_manager_warnings", lambda _: [])
+    monkeypatch.setattr("swarmlet.node.disaster.make_group_of_one", write)
+    monkeypatch.setattr("swarmlet.node.quorumwarnings.lone_manager_warnings", lambda _: [])
     monkeypatch.setattr(node, "_enter", enter)
     making = asyncio.create_task(node.init(pb.SwarmInitRequest(force_new_cluster=True)))
     await begun[given_up_while].wait()

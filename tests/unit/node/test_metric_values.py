@@ -19,7 +19,8 @@ from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics import values
 from swarmlet.node.metrics.catalogue import Metric, Sheet, all_metrics
 from swarmlet.node.metrics.exposition import exposition
-from swarmlet.node.metrics.values import tell_cluster, tell_network, tell_tasks, tell_traffic
+from swarmlet.node.metrics.managers import tell_cluster
+from swarmlet.node.metrics.values import tell_network, tell_tasks, tell_traffic
 from swarmlet.node.networks import NodeNetwork
 from swarmlet.runtime.base import Usage
 from swarmlet.store.store import Store

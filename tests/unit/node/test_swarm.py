@@ -53,7 +53,7 @@ async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch
         async def stop(self) -> None:
             done.append("stopped")
 
-    monkeypatch.setattr(swarm, "Manager", TakenPorts)
+    monkeypatch.setattr("swarmlet.node.manager.Manager", TakenPorts)
     parts = ("_config", "_state", "vault", "identity", "_now", "_rng")
     node = SimpleNamespace(
         manager=None, membership=SimpleNamespace(advertise_addr=""), **dict.fromkeys(parts)
@@ -77,7 +77,7 @@ async def test_a_manager_that_leaves_does_not_join_again_while_its_tasks_end(
     async def begin() -> None:
         begun.append("manager")
 
-    monkeypatch.setattr(swarm, "leave_group", done)
+    monkeypatch.setattr("swarmlet.node.membership.leave_group", done)
     role = RoleFollower(
         certified=lambda: pb.NODE_ROLE_MANAGER,
         has_manager=lambda: node.manager is not None,

@@ -1,0 +1,40 @@
+"""The daemon's dashboard, whose code is loaded only if a flag configures it or a user asks for a link."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swarmlet.api import pb
+from swarmlet.node.config import DaemonConfig
+
+if TYPE_CHECKING:
+    from swarmlet.dashboard.server import Dashboard
+    from swarmlet.node.pages import Owner
+
+
+class LazyDashboard:
+    """Has the methods of `Dashboard`."""
+
+    def __init__(self, config: DaemonConfig, owner: Owner) -> None:
+        """Raises as `pages.make_dashboard` does for invalid flags."""
+        self._config = config
+        self._owner = owner
+        is_configured = config.dashboard_addr or config.dashboard_names or config.dashboard_cert
+        self._dashboard = self._make() if is_configured else None
+
+    async def start(self) -> None:
+        if self._dashboard is not None:
+            await self._dashboard.start()
+
+    async def open(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse:
+        self._dashboard = self._dashboard or self._make()
+        return await self._dashboard.open(request)
+
+    async def stop(self) -> None:
+        if self._dashboard is not None:
+            await self._dashboard.stop()
+
+    def _make(self) -> Dashboard:
+        from swarmlet.node.pages import make_dashboard
+
+        return make_dashboard(self._config, self._owner)

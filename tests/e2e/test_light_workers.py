@@ -1,0 +1,84 @@
+"""A worker loads no code of managers, the dashboard or Compose until it is promoted."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import swarmlet
+from swarmlet.lab import cluster, layout
+from tests.e2e.conftest import Commands, Daemons
+
+NOT_ON_WORKERS = re.compile(
+    r"(swarmlet\.(manager|raft|store|control|dashboard|compose|stacks?)|pysyncobj|cronsim|yaml)(\.|$)"
+)
+SHARED = {
+    # To serve the operations of managers with a refusal, on the local socket and to Docker's clients.
+    "swarmlet.control",
+    *(f"swarmlet.control.{name}" for name in ("absent", "grpc", "interface", "majority")),
+    *(f"swarmlet.control.{name}" for name in ("doors", "eventwords", "filters", "forward")),
+    # Definitions of objects and their changes.
+    *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
+}
+
+
+def of_managers(modules: Iterable[str]) -> list[str]:
+    return sorted(name for name in modules if NOT_ON_WORKERS.match(name) and name not in SHARED)
+
+
+def test_what_a_worker_loads_for_containers_metrics_and_clients_has_no_code_of_managers() -> None:
+    loaded = (
+        "cli.daemon_commands cli.service cli.stack node.daemon node.metrics.exposition runtime.docker "
+        "network.plane network.balancer.choice engineapi.application api.http"
+    )
+    imports = "; ".join(f"import swarmlet.{name}" for name in loaded.split())
+
+    listed = subprocess.check_output([sys.executable, "-c", f"import sys; {imports}; print(*sys.modules)"])
+
+    assert of_managers(listed.decode().split()) == []
+
+
+def test_a_worker_loads_the_code_of_managers_when_it_is_promoted(short_tmp: Path) -> None:
+    commands = Commands(short_tmp / "lab")
+    size = ("--runtime", "process", "--managers", "1", "--workers", "1")
+    subprocess.run(
+        [*cluster.program(), "lab", "up", *size, "--dir", str(commands.directory)],
+        env={**os.environ, "PYTHONPROFILEIMPORTTIME": "1"},
+        capture_output=True,
+        check=True,
+    )
+
+    def imported() -> list[str]:
+        log = layout.load(commands.directory).node("worker1").log.read_text()
+        return of_managers(re.findall(r"^import time: .*\| +(\S+)$", log, re.MULTILINE))
+
+    try:
+        commands.use_live_manager()
+        commands.create("both", replicas=2)
+        commands.swarmlet("system", "info", node="worker1")
+        assert imported() == []
+
+        commands.swarmlet("node", "promote", "worker1")
+        commands.until(
+            lambda: "Is Manager: true" in commands.swarmlet("system", "info", node="worker1"), "a manager"
+        )
+        assert "swarmlet.manager.controllers" in imported()
+    finally:
+        commands.lab("down")
+
+
+def test_a_daemon_does_not_load_the_code_of_another_version(daemons: Daemons, tmp_path: Path) -> None:
+    package = tmp_path / "swarmlet"
+    shutil.copytree(Path(swarmlet.__file__).parent, package)
+    commands = daemons.ready("manager1", build=tmp_path)
+
+    os.utime(package / "__init__.py")
+
+    assert "restart the daemon" in commands.swarmlet("swarm", "init", fails=True)
+    daemons.kill("manager1")
+    daemons.ready("manager1", build=tmp_path).swarmlet("swarm", "init")
