@@ -84,7 +84,7 @@ class Services(Part):
             check_ports(transaction.view, service.spec, service_id=service_id)
             _check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
-            _check_level(transaction.view, service.spec)
+            check_level(transaction.view, service.spec)
             transaction.create(service)
 
         index = await self._commit(operation_id, create)
@@ -117,7 +117,7 @@ class Services(Part):
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id)
             _check_references(view, changed.spec)
-            _check_level(view, changed.spec)
+            check_level(view, changed.spec)
             store_changed(transaction, changed)
 
         index = await self._commit(request.operation_id, update)
@@ -284,7 +284,7 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
         begin_run(job.job_status, now, beside=is_beside)
 
 
-def _check_level(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
     if spec.task_template.placement.pin_volumes:
         require_claims(view)

@@ -20,7 +20,7 @@ from swarmlet.control.ports import check_ports
 from swarmlet.control.privileges import check_allowed
 from swarmlet.control.service_settings import check_settings
 from swarmlet.control.service_spec import fill_defaults
-from swarmlet.control.services import updated_spec
+from swarmlet.control.services import check_level, updated_spec
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -143,6 +143,7 @@ def _check_service(view: Tables, asked: pb.ServiceSpec, current: pb.Service | No
         check_settings(spec)
         resolve_networks(view, spec)
     check_allowed(view, spec)
+    check_level(view, spec)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
         raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
 
