@@ -29,4 +29,6 @@ ln -s /proc/self/fd dev/fd
 ip link set lo up
 
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
+# Not on the overlay, where engines cannot keep their images.
+export TMPDIR=/dev/shm
 exec switch_root /new /bin/sh -c '/out/command >/out/console.log 2>&1 </dev/null; echo o >/proc/sysrq-trigger; sleep 60'

@@ -71,7 +71,8 @@ class Kernel:
         self._run(
             _QEMU, "-nodefaults", "-no-user-config", "-display", "none", "-no-reboot",
             "-machine", "q35,memory-backend=memory", "-accel", "tcg", "-m", _MEMORY,
-            "-smp", os.environ.get("SWARMLET_QEMU_CPUS", "1"),
+            # While it is busy, its clock counts instructions: timeouts hold however slow the emulation is.
+            "-icount", "shift=0",
             # Random numbers from the start, without a device for them.
             "-cpu", "qemu64,+rdrand,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq",
             "-object", f"memory-backend-memfd,id=memory,size={_MEMORY},share=on",
