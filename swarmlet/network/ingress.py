@@ -169,6 +169,7 @@ class Ingress:
         changed = [(known.get(key), wanted.get(key)) for key in known.keys() | wanted.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
         await self._forget_flows(changed)
+        await self._reset_connections(changed)
         self._ports = wanted
         return repaired
 
@@ -285,6 +286,21 @@ class Ingress:
         if by_link:
             await self._host.run(lambda: flows.forget_published(by_link, INNER_END.ip))
             await self._namespace().run(lambda: flows.forget_ports(to_tasks))
+
+    async def _reset_connections(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
+        """Resets connections to tasks that are gone, whose clients would else wait a quarter of an hour.
+
+        IPVS does so itself, but not for the connections that it took over from nftables.
+        """
+        stay = {
+            (now.protocol_number, now.number): now.backends
+            for before, now in changed
+            if now is not None
+            and now.protocol != "udp"
+            and (before is None or before.backends - now.backends)
+        }
+        if stay:
+            await self._namespace().run(lambda: flows.reset_ports(stay))
 
 
 def _is_published(port: Forward | None, asked: IPv4Address) -> bool:

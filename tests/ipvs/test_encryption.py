@@ -18,10 +18,10 @@ import pytest
 import pytest_asyncio
 import yaml
 
+from swarmlet.api.networks import ENCRYPTION_OVERHEAD
 from swarmlet.network.kernel import xfrm
 from swarmlet.network.kernel.encryption import can_encrypt, spi_of
 from swarmlet.network.kernel.spec import EncryptionKeys, KeyUse, Repairs
-from swarmlet.network.kernel.underlay import ENCRYPTION_OVERHEAD
 from swarmlet.network.rtnetlink import RouteSocket
 from tests.network.hosts import ANSWER_SECONDS_MAX, UDP, Client, Host, echo_request
 from tests.network.overlaying import VNI, Cluster, Container, Node, cluster

@@ -17,6 +17,7 @@ from swarmlet.network.kernel import ipvsports
 from swarmlet.network.kernel.ingressplace import INNER_END, Names
 from swarmlet.network.kernel.ipvsports import CHAIN, IPVS
 from swarmlet.network.kernel.namespaces import Namespace
+from swarmlet.network.kernel.nftports import NFTABLES
 from swarmlet.network.kernel.portbackend import Forward, PortBackend
 from tests.network.hosts import TCP, Client, again, segment
 from tests.network.mesh import Mesh
@@ -34,6 +35,7 @@ from tests.network.test_ingress import (
     test_a_port_that_is_published_no_more_is_the_hosts_again,
     test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones,
     test_connections_go_to_every_task_in_turn,
+    test_connections_to_a_task_that_is_gone_are_reset,
     test_containers_and_the_tasks_themselves_reach_ports,
     test_large_answers_fit_the_smaller_packets_of_the_ingress_network,
     test_one_port_may_preserve_the_source_and_another_not,
@@ -67,6 +69,7 @@ __all__ = [
     "test_a_successor_takes_over_what_a_killed_daemon_left",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
     "test_connections_go_to_every_task_in_turn",
+    "test_connections_to_a_task_that_is_gone_are_reset",
     "test_containers_and_the_tasks_themselves_reach_ports",
     "test_large_answers_fit_the_smaller_packets_of_the_ingress_network",
     "test_one_port_may_preserve_the_source_and_another_not",
@@ -186,6 +189,24 @@ async def test_who_has_another_back_end_by_now_takes_out_all_of_this_one(built: 
     built.replace_daemon("one")
     await built.publish(built.port(PORT, "red"))
     assert built.client.ask(built.address_of("one"), PORT)[0] == "red"
+
+
+async def test_a_node_changes_to_nftables_and_back_and_resets_what_it_took_over(built: Mesh) -> None:
+    await built.publish(built.port(PORT, "red"))
+    built.replace_daemon("one", NFTABLES)
+    await built.publish(built.port(PORT, "red"))
+    with closing(Namespace(built.names("one").namespace)) as inside:
+        assert inside.call(ipvsnetlink.services) == {}
+
+    with built.client.connect(built.address_of("one"), PORT) as held:
+        built.replace_daemon("one", IPVS)
+        await built.publish(built.port(PORT, "red"))
+        assert again(held)[0] == "red"
+
+        await built.publish(built.port(PORT, "green"))
+
+        with pytest.raises(ConnectionResetError):
+            again(held)
 
 
 async def test_nothing_of_it_is_left_when_it_is_removed() -> None:

@@ -63,7 +63,7 @@ async def test_no_request_fails_in_a_rolling_update(lab: Lab) -> None:
     async with Load(urls, rate=REQUESTS_PER_SECOND) as load:
         await swarmlet("service", "update", "--no-resolve-image", "--env-add", "VERSION=2", "web")
 
-    print(f"{load.outcome.total} requests, {load.outcome.failed} failed: {dict(load.outcome.bodies)}")
+    print(f"{load.outcome.total} requests, {load.outcome.failed} failed: {dict(load.outcome.bodies)}")  # noqa: T201
     assert load.outcome.examples == []
     assert set(load.outcome.bodies) == {"1", "2"}
     listing = "nsenter --net=$(echo /run/netns/*-ingress) ipvsadm -Ln"

@@ -197,6 +197,24 @@ class BalancerConformance:
 
             assert again(flow)[0] == "two"
 
+    @pytest.mark.parametrize("others", [(), ("two",)], ids=["last", "one of two"])
+    @pytest.mark.parametrize("is_successor", [False, True])
+    def test_connections_to_a_backend_that_is_gone_are_reset(
+        self, bench: Bench, others: tuple[str, ...], is_successor: bool
+    ) -> None:
+        bench.serve("one", "two")
+        bench.sync(bench.service("one"))
+        with bench.client.connect(bench.at(VIP), PORT) as held:
+            again(held)
+            bench.sync(bench.service(*others, draining=("one",)))
+            if is_successor:
+                bench.balancer = bench.caller.run(self.make)
+
+            bench.sync(bench.service(*others))
+
+            with pytest.raises(ConnectionResetError):
+                again(held)
+
     def test_connections_survive_changes_of_other_services(self, bench: Bench) -> None:
         bench.serve("one", "two")
         first, second = bench.service("one"), bench.service("two", vip=OTHER_VIP)

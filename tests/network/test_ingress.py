@@ -255,6 +255,21 @@ async def test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones(
         assert again(held)[0] == "red"
 
 
+@pytest.mark.parametrize("others", [(), ("green",)], ids=["last", "one of two"])
+@pytest.mark.parametrize("preserves_source", [False, True])
+async def test_connections_to_a_task_that_is_gone_are_reset(
+    built: Mesh, others: tuple[str, ...], preserves_source: bool
+) -> None:
+    await built.publish(built.port(PORT, "red", preserves_source=preserves_source))
+    with built.client.connect(built.address_of("one"), PORT) as held:
+        again(held)
+
+        await built.publish(built.port(PORT, *others, preserves_source=preserves_source))
+
+        with pytest.raises(ConnectionResetError):
+            again(held)
+
+
 async def test_a_port_on_one_address_is_published_there_alone(built: Mesh, container: Client) -> None:
     await built.publish(
         built.port(PORT, "red", host_address=built.address_of("one")),

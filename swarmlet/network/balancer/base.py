@@ -4,7 +4,7 @@ For every virtual IP, in the namespace where it works:
   - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in turn, with port and
     source address unchanged;
   - a backend that drains keeps the connections it has and gets no new ones;
-  - connections of a removed backend may be cut, but at once, not by a timeout; its UDP flows end with it, so
+  - connections of a removed backend are reset when the caller next writes; its UDP flows end with it, so
     that the next datagram goes to another backend;
   - a change of one service does not touch the connections of another;
   - without an active backend, callers are refused at once;

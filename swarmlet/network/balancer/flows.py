@@ -1,8 +1,10 @@
 """Removes flows that conntrack has bound to a backend which takes no new connections.
 
-Established TCP connections stay, and end by themselves. A UDP flow in use never ends. Nor does an unanswered
-connection attempt whose client reuses the port: its packets still go to the old address. Once the conntrack
-entry is removed, the next packet is balanced anew.
+A UDP flow in use never ends. Nor does an unanswered connection attempt whose client reuses the port: its
+packets still go to the old address. Once the conntrack entry is removed, the next packet is balanced anew.
+
+Established connections stay while their backend drains. When it is gone, they are removed too: the client's
+next packet then reaches a backend that does not know the connection, or none, and is answered with a reset.
 
 Everything blocks, and works in the namespace of the calling thread.
 """
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv4Address
@@ -23,6 +26,7 @@ from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_CTNETLINK, nfgen_msg
 from pyroute2.netlink.nfnetlink.nfctsocket import (
     IPCTNL_MSG_CT_DELETE,
     IPCTNL_MSG_CT_GET,
+    IPS_ASSURED,
     IPS_SEEN_REPLY,
     nfct_msg,
 )
@@ -48,6 +52,9 @@ _OF_UDP: Mapping[str, object] = {
     "CTA_FILTER": nested({"CTA_FILTER_ORIG_FLAGS": _BY_PROTOCOL}),
 }
 _UNANSWERED: Mapping[str, object] = {"CTA_STATUS": 0, "CTA_STATUS_MASK": IPS_SEEN_REPLY}
+_ASSURED: Mapping[str, object] = {"CTA_STATUS": IPS_ASSURED, "CTA_STATUS_MASK": IPS_ASSURED}
+_OPEN = [struct.pack("HHB", 5, 1, state) for state in (3, 4)]
+"""The attribute with a connection's state: established in TCP, and in SCTP. Most entries are closed ones."""
 
 log = structlog.get_logger(__name__)
 
@@ -66,6 +73,8 @@ class _Flow(NamedTuple):
     ends: tuple[bytes, bytes]
     """The address that the client sends to, and the one that answers."""
     answering_port: int
+    is_connection: bool
+    """Whether it is answered, and not UDP."""
 
 
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
@@ -83,6 +92,29 @@ def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
         }
         addresses = {address for address, _ in wanted}
         _forget(partial(_leads_there, wanted), addresses, family, _OF_UDP, _UNANSWERED)
+
+
+def reset(stay: Mapping[Address, Collection[Address]]) -> None:
+    """Removes connections to these virtual IPs, except those to one of the backends given for each."""
+    wanted = {vip.packed: {each.packed for each in backends} for vip, backends in stay.items()}
+
+    def is_orphaned(flow: _Flow) -> bool:
+        vip, backend = flow.ends
+        return flow.is_connection and vip in wanted and backend not in wanted[vip]
+
+    for family in {socket.AF_INET if vip.version == 4 else socket.AF_INET6 for vip in stay}:
+        _forget(is_orphaned, _OPEN, family, _ASSURED)
+
+
+def reset_ports(stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]]) -> None:
+    """As `reset`, for published ports by protocol and number."""
+    wanted = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+
+    def is_orphaned(flow: _Flow) -> bool:
+        port, leads_to = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
+        return flow.is_connection and port in wanted and leads_to not in wanted[port]
+
+    _forget(is_orphaned, _OPEN, socket.AF_INET, _ASSURED)
 
 
 def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]]) -> None:
@@ -127,7 +159,7 @@ def forget_sockets(asked: IPv4Address, answering: IPv4Address, port: int) -> Non
 
 
 def _leads_there(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
-    return flow.ends in ends
+    return not flow.is_connection and flow.ends in ends
 
 
 def _forget(
@@ -154,7 +186,7 @@ def _forget(
 
 
 def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
-    """All UDP flows, and unanswered flows of other protocols.
+    """The flows of conntrack's entries.
 
     Reads without pyroute2, which takes 0.3 s for 1,000 flows instead of 0.05 s. Removing a backend, which
     may take 20 ms, includes this.
@@ -164,16 +196,15 @@ def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
         original = attributes(values[_ORIGINAL])
         protocol = attributes(original[_PROTOCOL])
         number = protocol[_NUMBER][0]
-        is_answered = int.from_bytes(values.get(_STATUS, b""), "big") & IPS_SEEN_REPLY
-        if is_answered and number != socket.IPPROTO_UDP:
-            continue
+        is_answered = bool(int.from_bytes(values.get(_STATUS, b""), "big") & IPS_SEEN_REPLY)
+        is_connection = is_answered and number != socket.IPPROTO_UDP
         reply = attributes(values[_REPLY])
         ends = _address(original[_ADDRESSES], _TO), _address(reply[_ADDRESSES], _FROM)
         port, answering_port = (
             int.from_bytes(of.get(name, b""), "big")
             for of, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
         )
-        yield _Flow(values[_ORIGINAL], number, port, ends, answering_port)
+        yield _Flow(values[_ORIGINAL], number, port, ends, answering_port, is_connection)
 
 
 def _address(data: bytes, number: int) -> bytes:

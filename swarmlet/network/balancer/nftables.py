@@ -8,7 +8,7 @@
 They are in the table `ip swarmlet`, and for IPv6 in `ip6 swarmlet` once that has services.
 
 There is one chain for each number of backends that occurs or is near, never one per service. Conntrack
-remembers where connections go: changes here do not move them.
+remembers where connections go: changes here do not move them, and those to a backend that is gone are reset.
 """
 
 from __future__ import annotations
@@ -88,12 +88,13 @@ class NftablesOfFamily:
         """The numbers of backends that have a chain, in the order in which these were made."""
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
-        known = self._services
+        known, takes_over = self._services, False
         served: dict[Address, set[Address]] = {}
         if known is None:
             # A predecessor may have left a table.
             left = self._table.present()
             known, served, self._is_made = {}, _backends_in(left or ()), left is not None
+            takes_over = self._is_made
         if not services and not self._is_made:
             self._services = {}
             return 0
@@ -111,6 +112,14 @@ class NftablesOfFamily:
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
         now = {wanted[vip].address: wanted[vip].active for vip in different if vip in wanted}
         flows.forget({vip: backends.difference(now.get(vip, ())) for vip, backends in served.items()})
+        # Which backends were draining under a predecessor is not in the kernel.
+        shrunk = [
+            wanted[vip]
+            for vip in different
+            if vip in wanted
+            and (takes_over or (vip in known and _backends(known[vip]) - _backends(wanted[vip])))
+        ]
+        flows.reset({service.address: _backends(service) for service in shrunk})
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
@@ -139,6 +148,10 @@ def has_nftables_rules() -> bool:
             return nft.listed(f"list table {IPV4.table} {TABLE}", elements=False) is not None
     except FailedPrecondition:
         return False
+
+
+def _backends(service: VirtualService) -> set[Address]:
+    return {*service.active, *service.draining}
 
 
 def _chain(family: Family, size: int) -> str:

@@ -136,7 +136,7 @@ class _InnerRules:
     def _linger(self, known: Services, ports: Forwards) -> Services:
         """The services that only keep their open connections."""
         now = time.monotonic()
-        published = {(_number(each.protocol), each.number) for each in ports.values()}
+        published = {(each.protocol_number, each.number) for each in ports.values()}
         self._lingering = {
             each: self._lingering.get(each, now + LINGER_SECONDS)
             for each in known
@@ -214,7 +214,7 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
 def _published(ports: Iterable[Forward]) -> dict[Port, int]:
     """The ports that a host passes on to the ingress namespace."""
     return {
-        Port(network, _number(each.protocol), each.number): 0
+        Port(network, each.protocol_number, each.number): 0
         for each in ports
         for network in (_ANYWHERE if each.host_address is None else (IPv4Network(each.host_address),))
     }
@@ -224,12 +224,8 @@ def _preserved(ports: Iterable[Forward]) -> dict[Port, int]:
     """The ports whose tasks see the client's own address, at the ingress namespace's address."""
     here = IPv4Network(INNER_END.ip)
     return {
-        Port(here, _number(each.protocol), each.number): _PRESERVED for each in ports if each.preserves_source
+        Port(here, each.protocol_number, each.number): _PRESERVED for each in ports if each.preserves_source
     }
-
-
-def _number(protocol: str) -> int:
-    return int(getattr(socket, f"IPPROTO_{protocol.upper()}"))
 
 
 def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
@@ -240,7 +236,7 @@ def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
         backends = dict.fromkeys(draining, (MASQUERADE, 0))
         backends |= dict.fromkeys(each.targets, (MASQUERADE, 1))
         if backends:
-            service = PortService(_number(each.protocol), INNER_END.ip, each.number)
+            service = PortService(each.protocol_number, INNER_END.ip, each.number)
             found[service] = Listed(SCHEDULER, backends)
     return found
 

@@ -12,7 +12,6 @@ looks them up; conntrack remembers the result. The counters see every packet.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address
@@ -155,8 +154,7 @@ def _among(size: int) -> Iterable[str]:
 
 
 def _key(forward: Forward) -> tuple[Word, Word]:
-    number = getattr(socket, f"IPPROTO_{forward.protocol.upper()}")
-    return protocol(forward.protocol, number), port(forward.number)
+    return protocol(forward.protocol, forward.protocol_number), port(forward.number)
 
 
 def _in_table(*commands: str) -> str:

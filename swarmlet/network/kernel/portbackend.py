@@ -7,6 +7,7 @@ namespace concerned. Raises BalancerFailed when something cannot be done.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,6 +36,15 @@ class Forward:
     """Published on this address alone, and only on hosts that have it. None: on all addresses."""
     preserves_source: bool = False
     """The server sees the client's own address, not that of the node that the client asked."""
+
+    @property
+    def protocol_number(self) -> int:
+        return int(getattr(socket, f"IPPROTO_{self.protocol.upper()}"))
+
+    @property
+    def backends(self) -> set[tuple[IPv4Address, int]]:
+        """All tasks that may have connections."""
+        return {*self.targets, *self.draining}
 
     def __str__(self) -> str:
         return f"{self.number}/{self.protocol}"

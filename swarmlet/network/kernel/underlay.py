@@ -10,15 +10,12 @@ from socket import AF_INET
 from pyroute2.netlink.rtnl import RTM_GETROUTE, rt_type
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
+from swarmlet.api.networks import overhead_bytes
 from swarmlet.network.balancer.base import Address
 from swarmlet.network.kernel.entries import list_addresses
 from swarmlet.network.kernel.links import find_link
 from swarmlet.network.rtnetlink import RouteSocket, decode, encode
 
-VXLAN_OVERHEAD = 50
-"""Bytes of an Ethernet, an IPv4, a UDP and a VXLAN header."""
-ENCRYPTION_OVERHEAD = 38
-"""How many bytes ESP adds to a packet at most: header, IV, padding, trailer and check value."""
 MTU_UNKNOWN = 1500
 
 
@@ -49,5 +46,5 @@ def own_mtu(kernel: RouteSocket, address: Address) -> int | None:
 
 def inner_mtu(paths: Iterable[int | None], *, encrypted: bool = False) -> int:
     """The containers' MTU, given the underlay's MTU on the path to each peer."""
-    overhead = VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if encrypted else 0)
+    overhead = overhead_bytes(encrypted=encrypted)
     return min((path for path in paths if path), default=MTU_UNKNOWN) - overhead
