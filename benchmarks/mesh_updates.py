@@ -144,24 +144,24 @@ class Mesh:
 
 
 @asynccontextmanager
-async def mesh() -> AsyncIterator[Mesh]:
+async def mesh(replicas: int = REPLICAS) -> AsyncIterator[Mesh]:
     """A lab where all replicas serve. Needs root and what `lab up --hosts` needs."""
     async with overlay_lab() as lab, Board(lab) as board:
         network_id = await create_network(lab, "front")
-        service_id = await create(lab, _web(network_id))
+        service_id = await create(lab, _web(network_id, replicas))
         client_id = await create(lab, _client(network_id))
-        await board.until(lambda: len(board.running(service_id)) == REPLICAS)
+        await board.until(lambda: len(board.running(service_id)) == replicas)
         await board.until(lambda: len(board.running(client_id)) == 1)
         vips = board.services[service_id].endpoint.virtual_ips
         address = next(IPv4Interface(vip.addr).ip for vip in vips if vip.network_id == network_id)
         client = await asyncio.to_thread(container_namespace, lab, CLIENT_NODE, "client")
-        yield Mesh(lab, board, service_id, str(address), client, Rolling(lab, board, service_id))
+        yield Mesh(lab, board, service_id, str(address), client, Rolling(lab, board, service_id), replicas)
 
 
-def _web(network_id: str) -> pb.ServiceSpec:
+def _web(network_id: str, replicas: int) -> pb.ServiceSpec:
     command = [IMAGE, PYTHON, "-I", "-S", inside(drained_server.__file__), str(TARGET)]
     spec = service_spec(
-        "web", command, replicas=REPLICAS, ports=[(PUBLISHED, TARGET)], parallelism=PARALLELISM
+        "web", command, replicas=replicas, ports=[(PUBLISHED, TARGET)], parallelism=PARALLELISM
     )
     spec.endpoint_spec.ports.add(
         published_port=PRESERVING, target_port=TARGET, source=pb.PORT_SOURCE_PRESERVE

@@ -106,6 +106,9 @@ class Agent:
         self._running: asyncio.Task[None] | None = None
         self._period_seconds = 0.0
         self._period_changed = asyncio.Event()
+        self._departure: pb.Departure | None = None
+        self.is_announced = False
+        """Whether the managers have stored what `announce` was called with."""
         self.cut_off_since: float | None = None
         """The loop's time since when there has been no session; None while there is one, or before `run`."""
 
@@ -134,6 +137,27 @@ class Agent:
     def is_connected(self) -> bool:
         """Whether a session with the leader is open at the moment."""
         return self._running is not None and self.cut_off_since is None
+
+    @property
+    def cut_off_seconds(self) -> float:
+        """For how long there has been no session; 0 while there is one."""
+        return 0.0 if self.cut_off_since is None else asyncio.get_running_loop().time() - self.cut_off_since
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every task here has ended, and the managers know that."""
+        machines = self._worker.machines()
+        return self._reporter.is_confirmed and all(m.has_ended and not m.is_stopping for m in machines)
+
+    def announce(self, departure: pb.Departure) -> None:
+        """Tells the managers why this agent is about to stop, in this session and all later ones."""
+        self._departure = departure
+        self.describe_again()
+
+    async def report_down(self, reason: str) -> None:
+        """Has the leader mark the node down, if it can be reached. Call it after `stop`. Raises NotFound."""
+        self._readiness.reason = reason
+        await self._readiness.tell()
 
     async def stop(self) -> None:
         """Ends `run`; tasks go on running and are adopted by the next agent."""
@@ -377,10 +401,13 @@ class Agent:
             description.guests.extend(await self._guests())
         description.swarmlet_version = __version__
         description.feature_level = FEATURE_LEVEL
+        if self._departure is not None:
+            description.departure.CopyFrom(self._departure)
         self._description = description
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:
         self._known_address = info.node.status.addr
+        self.is_announced = info.node.description.departure == self._departure
         self._period_seconds = info.heartbeat_period_ns / 1e9
         self._period_changed.set()
         self._meter.measure(info.measured_service_ids, info.measure_interval_ns / 1e9)

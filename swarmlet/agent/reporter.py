@@ -29,6 +29,11 @@ class Reporter:
         self._unsent[task_id] = None
         self._wake.set()
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the managers have stored every status."""
+        return not self._unconfirmed
+
     def forget(self, task_id: str) -> None:
         """Call when the cluster does not know the task any more."""
         self._unconfirmed.pop(task_id, None)

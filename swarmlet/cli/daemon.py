@@ -36,6 +36,13 @@ def _import_structlog() -> None:
         del sys.modules["rich"]
 
 
+def _parse_restart_grace(text: str) -> timedelta:
+    grace = timedelta(microseconds=parse_positive_duration(text) // 1000)
+    if grace > timedelta(hours=1):
+        raise ValueError("longer than 1h")
+    return grace
+
+
 @click.command("daemon", cls=Command)
 @state_dir_flag
 @click.option(
@@ -97,6 +104,12 @@ def _import_structlog() -> None:
 # renewals, like the project's own, which cannot wait for half an hour.
 @click.option("--cert-expiry-min", type=Flag("duration", parse_positive_duration, DURATION), hidden=True)
 @click.option("--hostname", default=sockets.gethostname, metavar="string", help="Name of this node")
+@click.option(
+    "--restart-grace",
+    type=Flag("duration", _parse_restart_grace, f"{DURATION}, at most 1h"),
+    default="1m",
+    help="How long tasks stay on this node after its daemon was stopped in order (default 1m0s)",
+)
 @click.option(
     "--metrics-addr",
     default="",

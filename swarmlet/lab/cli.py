@@ -156,19 +156,30 @@ def kill(nodes: tuple[str, ...], directory: Path | None) -> None:
 @click.option("--address", default="", help="New loopback address for the node, as if it had moved")
 @_directory
 def start(node: str, address: str, directory: Path | None) -> None:
-    """Start a node that was killed."""
+    """Start a node that was killed or shut down."""
+    asyncio.run(_start_and_wait(_load(directory), node, address))
+
+
+@lab.command()
+@click.argument("node")
+@click.option("--after", type=click.FloatRange(0), default=0, help="Seconds until the daemon starts again")
+@_directory
+def restart(node: str, after: float, directory: Path | None) -> None:
+    """Restart a node's daemon in order: its tasks stay."""
     made = _load(directory)
+    asyncio.run(made.stop_daemon(node))
+    time.sleep(after)
+    asyncio.run(_start_and_wait(made, node))
 
-    async def start_and_wait() -> None:
-        await made.start(node, address=address)
-        # Without a majority it cannot become ready, however long one waits.
-        if 2 * len(made.live_managers()) > len(made.layout.managers):
-            try:
-                await made.wait_ready([node], timeout=READY_SECONDS_MAX)
-            except SwarmletError as error:
-                click.echo(f"started; {error.message}", err=True)
 
-    asyncio.run(start_and_wait())
+async def _start_and_wait(made: Lab, node: str, address: str = "") -> None:
+    await made.start(node, address=address)
+    # Without a majority it cannot become ready, however long one waits.
+    if 2 * len(made.live_managers()) > len(made.layout.managers):
+        try:
+            await made.wait_ready([node], timeout=READY_SECONDS_MAX)
+        except SwarmletError as error:
+            click.echo(f"started; {error.message}", err=True)
 
 
 def _one_node(name: str, text: str, act: Callable[[Lab, str], Awaitable[None]]) -> None:
@@ -184,6 +195,11 @@ def _one_node(name: str, text: str, act: Callable[[Lab, str], Awaitable[None]]) 
         asyncio.run(run())
 
 
+_one_node(
+    "shutdown",
+    "Shut a node down in order: its tasks move away first.",
+    lambda made, node: made.shut_down(node),
+)
 _one_node("pause", "Freeze every process of a node.", lambda made, node: made.pause(node))
 _one_node("resume", "Let a paused node continue.", lambda made, node: made.resume(node))
 _one_node("cut", "Let no packet to or from a node (needs root).", lambda made, node: made.cut(node))

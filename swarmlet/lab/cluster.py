@@ -12,6 +12,7 @@ import fcntl
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
@@ -41,6 +42,7 @@ from swarmlet.runtime.task_files import TaskFiles
 
 T = TypeVar("T")
 
+STOP_SECONDS_MAX = 120.0
 UP_SECONDS_MAX = 60.0
 READY_SECONDS_MAX = 20.0
 VIEW_SECONDS_MAX = 1.5
@@ -108,6 +110,34 @@ class Lab:
     async def kill(self, name: str) -> None:
         """Power loss: the daemon and all tasks of the node die at once."""
         await asyncio.to_thread(self.ground.kill, self.layout.node(name))
+
+    async def stop_daemon(self, name: str) -> None:
+        """Stops the node's daemon as a service manager does; its tasks go on. `start` starts it again."""
+        await self._end(await self._running_daemon(name), signal.SIGTERM)
+
+    async def shut_down(self, name: str) -> None:
+        """An orderly shutdown: the daemon has the tasks moved away, a host's engine stops, the power goes."""
+        await self._end(await self._running_daemon(name), signal.SIGUSR1)
+        await self._end(await asyncio.to_thread(self._engine_pids, name), signal.SIGTERM)
+        await self.kill(name)
+
+    async def _running_daemon(self, name: str) -> frozenset[int]:
+        if self.layout.node(name).name not in await asyncio.to_thread(self._live):
+            raise FailedPrecondition(f"the daemon of {name} is not running, or is paused")
+        return await asyncio.to_thread(self.daemon_pids, name)
+
+    def _engine_pids(self, name: str) -> frozenset[int]:
+        commands = processes.each_with("cmdline")
+        engines = {pid for pid, words in commands if words and words[0].endswith(b"dockerd")}
+        return self.pids(name) & engines if self.layout.hosts else frozenset()
+
+    async def _end(self, pids: frozenset[int], number: signal.Signals) -> None:
+        processes.send(pids, number)
+        try:
+            async with asyncio.timeout(STOP_SECONDS_MAX):
+                await asyncio.gather(*map(processes.gone, pids))
+        except TimeoutError:
+            raise Unavailable(f"process {min(pids)} has not stopped after {STOP_SECONDS_MAX:.0f} s") from None
 
     async def pause(self, name: str) -> None:
         """Freezes every process of the node. Raises FailedPrecondition when it has none."""
@@ -540,7 +570,7 @@ def _log_end(path: Path) -> str:
 
 
 def _is_ready(node: pb.Node | None) -> bool:
-    if node is None or node.status.state != pb.NODE_STATE_READY:
+    if node is None or node.status.state != pb.NODE_STATE_READY or node.description.HasField("departure"):
         return False
     manages = node.spec.role == pb.NODE_ROLE_MANAGER
     return not manages or node.manager_status.reachability == pb.REACHABILITY_REACHABLE

@@ -44,6 +44,8 @@ class DaemonConfig:
     log_format: str = "text"
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
     """The shortest lifetime of node certificates that users may set; lower only in tests of renewals."""
+    restart_grace: timedelta = timedelta(minutes=1)
+    """How long the node keeps its tasks after its daemon was stopped in order; 0: as after a crash."""
     metrics_addr: str = ""
     """HOST:PORT for metrics over HTTP; empty: none."""
     dashboard_addr: str = ""

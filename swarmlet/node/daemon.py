@@ -7,7 +7,6 @@ import contextlib
 import functools
 import os
 import random
-import signal
 import socket
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -56,6 +55,7 @@ from swarmlet.node.networks import network_of, require_balancer
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
 from swarmlet.node.servicemanager import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
+from swarmlet.node.stopping import StopSignals, depart
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.node.vault import Vault
 from swarmlet.runtime import memory_notes
@@ -90,9 +90,7 @@ def run(config: DaemonConfig) -> int:
 
 
 async def _run(config: DaemonConfig, passed: Sequence[PassedSocket]) -> None:
-    stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    signals = StopSignals()
     service_manager = take_address()
     daemon = Daemon(config, rng=random.Random(os.urandom(16)), passed=passed)
     async with serving_metrics(config.metrics_addr, daemon):
@@ -100,11 +98,14 @@ async def _run(config: DaemonConfig, passed: Sequence[PassedSocket]) -> None:
             await daemon.start()
             notify(service_manager, READY)
             try:
-                await daemon.until(stopped)
+                await daemon.until(signals.received)
             except (SwarmletError, OSError) as error:
                 # Saved before `stop` removes the socket, which makes commands look for the reason.
                 note_failure(config, error)
                 raise
+            await depart(
+                daemon.swarm, is_shutdown=await signals.is_shutdown(), restart_grace=config.restart_grace
+            )
         finally:
             notify(service_manager, STOPPING)
             await daemon.stop()

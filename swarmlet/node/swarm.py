@@ -75,7 +75,7 @@ class SwarmNode:
             managers=lambda: self.membership.managers,
             own_authority=lambda: self.manager.certificate_authority if self.manager is not None else None,
             # Reports the new certificate to the leader, since a root rotation waits for that.
-            changed=lambda: self._agent.describe_again(),
+            changed=lambda: self.agent.describe_again(),
             now=now,
             rng=rng,
         )
@@ -99,7 +99,7 @@ class SwarmNode:
         self._has_had_session = asyncio.Event()
         self._leader_generation = 0
         self.network = network_of(
-            membership, config, state, runtime, guests_changed=lambda: self._agent.describe_again()
+            membership, config, state, runtime, guests_changed=lambda: self.agent.describe_again()
         )
         self._dial = Dialer(lambda: self.identity, AGENT_PROTOCOL)
         self._link = LeaderLink(
@@ -111,7 +111,7 @@ class SwarmNode:
             known_otherwise=self._managers_by_own_log,
         )
         self._runtime = runtime
-        self._agent = Agent(
+        self.agent = Agent(
             node_id=identity.node_id,
             runtime=runtime,
             link=self._link,
@@ -135,7 +135,7 @@ class SwarmNode:
     @property
     def is_connected(self) -> bool:
         """Whether the agent has a session with the leader."""
-        return self._agent.is_connected
+        return self.agent.is_connected
 
     async def reaches_itself(self) -> bool:
         """Whether this manager, and no other, answers at the address that it advertises."""
@@ -153,7 +153,7 @@ class SwarmNode:
 
     async def task_usages(self) -> list[tuple[pb.Task, Usage]]:
         """The present resource usage of the tasks on this node."""
-        return await self._agent.usages()
+        return await self.agent.usages()
 
     # ---- life
 
@@ -178,8 +178,8 @@ class SwarmNode:
         response.without_overlays = self.network.without_overlays
         response.balancer = self.network.balancer
         response.network_repairs.update(self.network.repairs())
-        if self._agent.why_not_ready:
-            response.warnings.append(f"This node can run no tasks: {self._agent.why_not_ready}")
+        if self.agent.why_not_ready:
+            response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
         if self.manager is not None:
             response.control_available = True
             response.warnings.extend(self.manager.warnings)
@@ -198,16 +198,17 @@ class SwarmNode:
         """The swarm's tasks keep running."""
         self._is_stopping = True
         await cancel(*self._tasks)
-        await self._agent.stop()
+        await self.agent.stop()
         await self._link.close()
-        await self.network.close()
+        # First: a leader must not judge its own node by the silence of the agent that has just stopped.
         if self.manager is not None:
             await self.manager.stop()
+        await self.network.close()
         await self._runtime.close()
 
     async def _run_agent(self) -> None:
         try:
-            await self._agent.run()
+            await self.agent.run()
         except asyncio.CancelledError:
             if self._is_stopping:
                 raise
@@ -223,7 +224,7 @@ class SwarmNode:
             manager, self.manager = self.manager, None
             if manager is not None:
                 await to_the_end(manager.stop())
-            await self._agent.remove_all_tasks()
+            await self.agent.remove_all_tasks()
             await self.network.clear()
 
     async def leave_group(self) -> str:
@@ -249,11 +250,8 @@ class SwarmNode:
     @property
     def _cut_off_seconds(self) -> float:
         """For how long no manager has answered this node as its leader; 0 while one does."""
-        since = self._agent.cut_off_since
         # A node that is not ready has no session, even if there is a leader.
-        if since is None or self._agent.why_not_ready:
-            return 0.0
-        return asyncio.get_running_loop().time() - since
+        return 0.0 if self.agent.why_not_ready else self.agent.cut_off_seconds
 
     def without_managers(self) -> str:
         """A warning once this node has not reached a leader for long; empty otherwise."""
@@ -272,8 +270,8 @@ class SwarmNode:
     async def remove_tasks(self) -> None:
         """Ends and removes every task of the swarm on this node; call it before leaving."""
         self._is_stopping = True
-        await self._agent.stop()
-        await self._agent.remove_all_tasks()
+        await self.agent.stop()
+        await self.agent.remove_all_tasks()
         await self.network.clear()
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:

@@ -295,6 +295,11 @@ class Daemons:
         self._by_name[name].kill()
         self._by_name[name].wait()
 
+    def stop(self, name: str) -> int:
+        """Stops the daemon in order; returns its exit status."""
+        self._by_name[name].terminate()
+        return self._by_name[name].wait(COMMAND_SECONDS_MAX)
+
     def log(self, name: str) -> str:
         """What the daemon that was killed last had written."""
         stderr = self._by_name[name].stderr

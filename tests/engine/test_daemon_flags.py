@@ -36,6 +36,7 @@ FLAGS = {
     "--balancer": "nftables" if os.geteuid() == 0 else "auto",
     "--docker-host": "{engine_url}",
     "--cert-expiry-min": "10m",
+    "--restart-grace": "2m",
     "--hostname": "renamed",
     "--metrics-addr": "127.0.0.1:{metrics_port}",
     "--dashboard-addr": "0.0.0.0:{dashboard_port}",

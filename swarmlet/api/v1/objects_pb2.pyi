@@ -646,6 +646,32 @@ class VolumeInventory(_message.Message):
 Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
 
 @_typing.final
+class Departure(_message.Message):
+    """Announced by a daemon that is being stopped in order. The next daemon's description has none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESTART_GRACE_NS_FIELD_NUMBER: _builtins.int
+    IS_SHUTDOWN_FIELD_NUMBER: _builtins.int
+    restart_grace_ns: _builtins.int
+    """The daemon will be back: for so long, the node's silence does not make it down."""
+    is_shutdown: _builtins.bool
+    """The host goes down: its tasks leave it, as if it were drained."""
+    def __init__(
+        self,
+        *,
+        restart_grace_ns: _builtins.int = ...,
+        is_shutdown: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_shutdown", b"is_shutdown", "restart_grace_ns", b"restart_grace_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Departure: _TypeAlias = Departure  # noqa: Y015
+
+@_typing.final
 class NodeDescription(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -658,6 +684,7 @@ class NodeDescription(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     SWARMLET_VERSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    DEPARTURE_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -674,6 +701,8 @@ class NodeDescription(_message.Message):
     def guests(self) -> _containers.RepeatedCompositeFieldContainer[Global___Guest]: ...
     @_builtins.property
     def volumes(self) -> Global___VolumeInventory: ...
+    @_builtins.property
+    def departure(self) -> Global___Departure: ...
     def __init__(
         self,
         *,
@@ -686,10 +715,11 @@ class NodeDescription(_message.Message):
         volumes: Global___VolumeInventory | None = ...,
         swarmlet_version: _builtins.str = ...,
         feature_level: _builtins.int = ...,
+        departure: Global___Departure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

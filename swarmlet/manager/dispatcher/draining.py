@@ -1,7 +1,7 @@
 """A task leaves the load balancers of all nodes before it is told to stop.
 
 It drains from when the endpoint table says that it takes no new connections, until every READY node has
-confirmed that, connected or not: a node without a session either returns or is soon DOWN. A node that was
+confirmed that, connected or not: a node without a session returns or becomes DOWN. A node that was
 told, but does not confirm within 10 s, is slow. This is logged, and tasks no longer wait for that node until
 it has caught up.
 """
@@ -147,6 +147,7 @@ class DrainingTasks:
         log.warning(
             "node has not confirmed a network change in time; tasks now stop without waiting for it",
             node=node_id,
+            hostname=self._store.view.hostname(node_id),
             waited_seconds=NODE_SECONDS,
         )
         self.slow_nodes[node_id] = revision

@@ -40,7 +40,8 @@ def agent_facts(task: pb.Task) -> object:
 
 
 def role_facts(node: pb.Node) -> object:
-    return node.spec, node.certified_role
+    """What the node's own agent must be told if it changes."""
+    return node.spec, node.certified_role, node.description.departure
 
 
 def manager_address(node: pb.Node) -> str | None:

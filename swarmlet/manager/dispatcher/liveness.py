@@ -1,7 +1,8 @@
 """Decides which nodes are up: heartbeats in, node states out.
 
 Owned by the dispatcher, which reports every message from a node; writes `Node.status`. Only the leader runs
-it. When a manager begins to lead, every node has the full grace period to come back.
+it. When a manager begins to lead, every node has the full grace period to come back. A node that
+has announced the restart of its daemon gets the time that it asked for, from every leader anew.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb
+from swarmlet.api.departure import restart_grace_seconds
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.store.store import Store, Transaction
 
@@ -25,9 +27,12 @@ MISSED_PERIODS = 3
 RETURN_SECONDS = 0.002
 """Added to the grace period, for each node of the cluster, when a new leader begins: all nodes return at
 once, and it handles them one by one."""
+AFTER_RESTART_SECONDS = 10.0
+"""The least grace period when a manager restarts: nodes that found no leader try less often."""
 READING_SECONDS = 0.001
 RETRY_SECONDS = 0.5
 HEARTBEAT_FAILURE = "heartbeat failure"
+NOT_RESTARTED = "its daemon was stopped and has not come back"
 REASON_LENGTH_MAX = 1_000
 """Of the reason that a node gives for not being ready."""
 _IDLE_SECONDS = 3600.0
@@ -47,6 +52,8 @@ class Liveness:
         self._period_seconds = period_seconds
         self._clock = _AttentiveClock()
         self._deadlines: dict[str, float] = {}
+        self._restarting: set[str] = set()
+        """Nodes whose deadline is the end of their restart's grace period."""
         self._answering: Counter[str] = Counter()
         # A node must not be marked DOWN and READY at the same time.
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -56,7 +63,10 @@ class Liveness:
         """Starts the grace period of every stored node; called when this manager begins to lead."""
         at = self._clock.time()
         grace_seconds = MISSED_PERIODS * self._period_seconds() + RETURN_SECONDS * len(self._store.view.nodes)
+        if any(map(restart_grace_seconds, self._store.view.nodes.find("manager", True))):
+            grace_seconds = max(grace_seconds, AFTER_RESTART_SECONDS)
         self._deadlines.clear()
+        self._restarting.clear()
         for node in self._store.view.nodes:
             if node.status.state != pb.NODE_STATE_DOWN:
                 self._deadlines[node.id] = at + grace_seconds
@@ -69,7 +79,8 @@ class Liveness:
 
     def heard(self, node_id: str, period_seconds: float) -> None:
         """Call when the node gave a sign of life; it will give the next within `period_seconds`."""
-        known = node_id in self._deadlines
+        known = node_id in self._deadlines and node_id not in self._restarting
+        self._restarting.discard(node_id)
         deadline = self._clock.time() + MISSED_PERIODS * period_seconds
         self._deadlines[node_id] = deadline
         if not known:
@@ -91,6 +102,7 @@ class Liveness:
     def removed(self, node_id: str) -> None:
         """Call when the node was removed from the cluster."""
         self._deadlines.pop(node_id, None)
+        self._restarting.discard(node_id)
         self._locks.pop(node_id, None)
 
     async def register(self, node_id: str, hello: pb.Hello, address: str, period_seconds: float) -> None:
@@ -123,7 +135,7 @@ class Liveness:
         async with self._locks[node_id]:
             await self._store.update(functools.partial(_make_down, node_id, reason))
             self._deadlines.pop(node_id, None)
-        log.warning("node is not ready", node=node_id, reason=reason)
+        log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
     async def run(self) -> None:
         """Marks nodes DOWN when their time is over, until cancelled."""
@@ -164,14 +176,21 @@ class Liveness:
         async with self._locks[node_id]:
             if self._deadlines.get(node_id, math.inf) > self._clock.time():
                 return
+            node = self._store.view.nodes.get(node_id) or pb.Node()
+            grace_seconds = restart_grace_seconds(node)
+            if grace_seconds and node_id not in self._restarting:
+                self._restarting.add(node_id)
+                self._deadlines[node_id] += grace_seconds - MISSED_PERIODS * self._period_seconds()
+                return
+            reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
             try:
-                await self._store.update(functools.partial(_make_down, node_id, HEARTBEAT_FAILURE))
+                await self._store.update(functools.partial(_make_down, node_id, reason))
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
                 self._deadlines[node_id] = self._clock.time() + RETRY_SECONDS
                 return
             self._deadlines.pop(node_id, None)
-        log.warning("node is down", node=node_id, reason=HEARTBEAT_FAILURE)
+        log.warning("node is down", node=node_id, hostname=node.description.hostname, reason=reason)
 
 
 class _AttentiveClock:
@@ -232,3 +251,5 @@ def _make_down(node_id: str, reason: str, transaction: Transaction) -> None:
     with transaction.edit(node) as changed:
         changed.status.state = pb.NODE_STATE_DOWN
         changed.status.message = reason
+        if changed.description.HasField("departure"):
+            changed.description.ClearField("departure")

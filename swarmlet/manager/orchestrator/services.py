@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.situation import Situation, SlotTasks, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.slot import fill, plan_slot
 from swarmlet.manager.orchestrator.takeover import count_takeovers
-from swarmlet.manager.orchestrator.tasks import mode_of, stop
+from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import Change
@@ -234,7 +234,7 @@ def _slot_of_node(s: Situation, node_id: str, tasks: list[pb.Task], plan: Plan) 
 def _may_run_on(s: Situation, node: pb.Node) -> bool:
     return (
         node.status.state != pb.NODE_STATE_DOWN
-        and node.spec.availability != pb.NODE_AVAILABILITY_DRAIN
+        and not is_drained(node)
         and node_matches(s.service.spec.task_template.placement.constraints, node)
     )
 

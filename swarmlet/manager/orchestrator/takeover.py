@@ -11,11 +11,14 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.departure import is_shutting_down
 from swarmlet.manager.allocator.readiness import is_allocated
 from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.sharing import is_exclusive
 from swarmlet.manager.orchestrator.situation import SETTLE, Situation, SlotTasks
 from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, ended_by_itself, is_over, time_of
 from swarmlet.manager.reconcile import Plan
+from swarmlet.store.tables import data_of
 
 OVERLAP_MAX = timedelta(seconds=10)
 """How long both run, at most, when no other slot waits for its turn in the update."""
@@ -113,8 +116,20 @@ def may_be_joined(s: Situation, leaving: pb.Task, slot: SlotTasks) -> bool:
     Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
     replaces still serves.
     """
-    if not s.starts_first or not s.serves_while_leaving(leaving):
+    if not (s.starts_first or _is_evacuated(s, leaving)) or not s.serves_while_leaving(leaving):
         return False
     if any(task is not leaving and s.is_healthy(task) for task in slot.outdated):
         return False
     return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)
+
+
+def _is_evacuated(s: Situation, task: pb.Task) -> bool:
+    """Whether the task's host shuts down, and one more of its kind does no harm.
+
+    All replicas may be on that host. A single one, or one with data, may rely on never running twice.
+    """
+    node = s.view.nodes.get(task.node_id)
+    is_one_of_many = (
+        s.service.spec.mode.replicated.replicas > 1 and not data_of(task) and not is_exclusive(task)
+    )
+    return node is not None and is_shutting_down(node) and is_one_of_many

@@ -15,6 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.taskstate import MISPLACED, is_terminal, is_wanted_up
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.readiness import is_allocated, make_ready
@@ -41,7 +42,13 @@ class NodeFit(Enum):
 
 
 def takes_tasks(node: pb.Node) -> bool:
-    return node.status.state == pb.NODE_STATE_READY and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+    is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and not is_shutting_down(node)
+    return node.status.state == pb.NODE_STATE_READY and is_active
+
+
+def is_drained(node: pb.Node) -> bool:
+    """By its availability, or because its host shuts down."""
+    return node.spec.availability == pb.NODE_AVAILABILITY_DRAIN or is_shutting_down(node)
 
 
 def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
@@ -50,7 +57,7 @@ def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
     node = node_of(task.node_id)
     if node is None or node.status.state == pb.NODE_STATE_DOWN:
         return NodeFit.LOST
-    if node.spec.availability == pb.NODE_AVAILABILITY_DRAIN:
+    if is_drained(node):
         return NodeFit.LEAVING
     return NodeFit.LEAVING if _is_misplaced(task, node) else NodeFit.FITS
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from swarmlet.api import networks, pb
 from swarmlet.api.constraints import Constraint, parse_constraints
+from swarmlet.api.departure import departure_in_words
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.words import word_of
 from swarmlet.manager.scheduler.generic import wanted_by
@@ -38,7 +39,11 @@ def _ready(_: pb.Task) -> Check:
         if account.is_ready:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
-        return [_STANDINGS[account.node.spec.availability] if is_up else "down"]
+        return [
+            departure_in_words(account.node) or _STANDINGS[account.node.spec.availability]
+            if is_up
+            else "down"
+        ]
 
     return check
 

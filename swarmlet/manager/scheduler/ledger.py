@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from hashlib import blake2b
 
 from swarmlet.api import pb
+from swarmlet.api.departure import restart_grace_seconds
 from swarmlet.api.taskstate import is_occupying, is_to_run
 from swarmlet.manager.orchestrator.tasks import ended_at, takes_tasks
 from swarmlet.manager.scheduler.generic import Stock, wanted_by
@@ -32,7 +33,7 @@ class NodeAccount:
 
     def __init__(self, node: pb.Node, tasks: Iterable[pb.Task]) -> None:
         self.node = node
-        self.is_ready = takes_tasks(node)
+        self.is_ready = takes_tasks(node) and not restart_grace_seconds(node)
         self.tie_breaker = blake2b(node.id.encode(), digest_size=8).digest()
         resources = node.description.resources
         self.nano_cpus = resources.nano_cpus

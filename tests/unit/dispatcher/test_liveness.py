@@ -284,3 +284,19 @@ def test_a_node_that_says_nothing_is_down_after_three_periods() -> None:
         return loop.time() - began
 
     assert run_virtually(wait) == pytest.approx(3.0, abs=0.01)
+
+
+async def test_every_leader_waits_for_a_node_that_has_announced_its_restart() -> None:
+    restarting, silent = a_node("restarting"), a_node("silent")
+    restarting.description.departure.restart_grace_ns = 3600 * 10**9
+    store = make_store(restarting, silent)
+
+    async with leading(store, heartbeat_seconds=0.1) as dispatcher:
+        await stored(store, lambda: _state(store, silent.id) == pb.NODE_STATE_DOWN)
+        assert _state(store, restarting.id) == pb.NODE_STATE_READY
+
+        # Once it is back, its silence counts as any other.
+        agent = await FakeAgent(dispatcher, restarting.id).connect()
+        agent.stop_heartbeats()
+        await stored(store, lambda: _state(store, restarting.id) == pb.NODE_STATE_DOWN)
+        await agent.close()

@@ -167,10 +167,13 @@ class Cluster:
         state: pb.NodeState.ValueType | None = None,
         availability: pb.NodeAvailability.ValueType | None = None,
         labels: dict[str, str] | None = None,
+        departure: pb.Departure | None = None,
     ) -> None:
         def change(tx: Transaction) -> None:
             changed = pb.Node()
             changed.CopyFrom(self.view.nodes.get(node.id))
+            if departure is not None:
+                changed.description.departure.CopyFrom(departure)
             if state is not None:
                 changed.status.state = state
             if availability is not None:
@@ -440,7 +443,9 @@ def check_slot(cluster: Cluster, slot: object, tasks: list[pb.Task]) -> None:
         for config in (spec.update_config, spec.rollback_config)
     )
     is_moving = any(task.moves_from for task in tasks)
-    allowed = 2 if starts_first or is_moving else 1
+    nodes = filter(None, (cluster.view.nodes.get(task.node_id) for task in tasks))
+    is_evacuated = any(node.description.departure.is_shutdown for node in nodes)
+    allowed = 2 if starts_first or is_moving or is_evacuated else 1
     assert len(tasks) <= allowed, f"{len(tasks)} tasks are to run in slot {slot}"
 
 

@@ -119,7 +119,7 @@ async def test_a_manager_that_is_ending_is_ended_when_its_node_has_stopped() -> 
     node = SimpleNamespace(
         manager=manager,
         network=part,
-        _agent=part,
+        agent=part,
         _link=part,
         _role=SimpleNamespace(changing=asyncio.Lock()),
         _runtime=part,

@@ -1,0 +1,26 @@
+"""Reads what a node has announced about the end of its daemon: `NodeDescription.departure`."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+RESTART_GRACE_SECONDS_MAX = 3600
+
+
+def is_shutting_down(node: pb.Node) -> bool:
+    """Whether the node's host is being shut down, so that its tasks have to leave it."""
+    return node.description.departure.is_shutdown
+
+
+def restart_grace_seconds(node: pb.Node) -> float:
+    """How long the node may be silent because its daemon restarts; 0 if it has announced no restart."""
+    return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_SECONDS_MAX)
+
+
+def departure_in_words(node: pb.Node) -> str:
+    """Empty unless the node is Ready and has announced something."""
+    if node.status.state != pb.NODE_STATE_READY:
+        return ""
+    if is_shutting_down(node):
+        return "shutting down"
+    return "restarting" if restart_grace_seconds(node) else ""

@@ -1,0 +1,85 @@
+"""Under load, on hosts with engines: a daemon's restart moves no task, a host's shutdown loses no request.
+
+SWARMLET_TEST_RESTART_SECONDS=20 makes the restarts longer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+
+import pytest
+
+from benchmarks.mesh_clients import asking
+from benchmarks.mesh_updates import PUBLISHED, Mesh, mesh
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import hosts
+from swarmlet.lab.load import Outcome
+from tests.engine.engine import EngineMissing, root_file_system
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+
+RATE = 60.0
+RESTART_SECONDS = float(os.environ.get("SWARMLET_TEST_RESTART_SECONDS", "4"))
+"""More than the three heartbeats after which a silent node is down."""
+
+
+@pytest.fixture
+async def web() -> AsyncIterator[Mesh]:
+    try:
+        hosts.require()
+        root_file_system()
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    async with mesh(replicas=2) as made:
+        yield made
+
+
+async def answering(address: str) -> None:
+    """Returns when a host that has booted has set up its published port."""
+    while True:
+        async with asking(RATE, [f"http://{address}:{PUBLISHED}/"]) as outcomes:
+            await asyncio.sleep(0.2)
+        if not any(outcome.failed for outcome in outcomes.values()):
+            return
+
+
+def assert_none_lost(outcomes: dict[str, Outcome]) -> None:
+    assert {what: outcome.examples for what, outcome in outcomes.items() if outcome.failed} == {}
+    assert all(outcome.ok > 0 for outcome in outcomes.values())
+
+
+async def test_restarts_move_no_task_and_shutdowns_lose_no_request(web: Mesh) -> None:
+    lab, board = web.lab, web.board
+    before = set(board.tasks)
+
+    async with web.asked(RATE, [PUBLISHED]) as outcomes:
+        for node in lab.layout.nodes:
+            await lab.stop_daemon(node.name)
+            await asyncio.sleep(RESTART_SECONDS)
+            await lab.start(node.name)
+            await lab.wait_ready(each.name for each in lab.layout.nodes)
+
+    assert_none_lost(outcomes)
+    assert set(board.tasks) == before
+    assert len(board.running(web.service_id)) == 2
+
+    # The last is the only manager, which by then has both replicas.
+    manager, first, second = lab.layout.nodes
+    async with asking(RATE, [f"http://{manager.address}:{PUBLISHED}/"]) as outcomes:
+        for node in (first, second):
+            await lab.shut_down(node.name)
+            await board.until(lambda node=node: board.nodes[node.node_id].status.state == pb.NODE_STATE_DOWN)
+            assert board.nodes[node.node_id].status.message == "the host was shut down"
+    assert_none_lost(outcomes)
+    assert [task.node_id for task in board.running(web.service_id)] == [manager.node_id] * 2
+
+    await lab.start(first.name)
+    await lab.wait_ready([first.name])
+    await answering(first.address)
+    async with asking(RATE, [f"http://{first.address}:{PUBLISHED}/"]) as outcomes:
+        await lab.shut_down(manager.name)
+        await asyncio.sleep(1)
+    assert_none_lost(outcomes)
