@@ -172,6 +172,14 @@ class Agent:
         """Why this node can run no tasks now; empty when it can."""
         return self._readiness.reason
 
+    def set_obstacle(self, reason: str) -> None:
+        """Sets why this node can run no tasks although its runtime may answer; empty: no such reason."""
+        if reason != self._readiness.obstacle:
+            self._readiness.obstacle = reason
+            if reason:
+                log.warning("this node is not ready", reason=reason)
+            self.describe_again()
+
     def describe_again(self) -> None:
         """Tells the managers at once what has changed about this node."""
         self._describe_again.set()

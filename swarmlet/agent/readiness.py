@@ -40,6 +40,8 @@ class Readiness:
         self._link = link
         self.reason = ""
         """Why the runtime does not answer; empty while it does."""
+        self.obstacle = ""
+        """Another reason why the node is not ready, set by its owner."""
         self._asking: asyncio.Task[pb.NodeDescription] | None = None
         self._asked_at = 0.0
         self._away_since: float | None = None
@@ -48,6 +50,9 @@ class Readiness:
 
     async def describe(self) -> pb.NodeDescription | None:
         """The runtime's description of the node; None while it is slow or briefly away. Raises NotReady."""
+        if self.obstacle:
+            self.reason = self.obstacle
+            raise NotReady(self.reason)
         loop = asyncio.get_running_loop()
         if self._asking is None:
             self._asking = asyncio.create_task(self._runtime.describe())

@@ -19,7 +19,7 @@ from swarmlet.ca import rotation, tokens
 from swarmlet.ca.authorize import Peer
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
 from swarmlet.control.clusters import the_cluster
-from swarmlet.control.initial import new_node
+from swarmlet.control.initial import inherit_labels, new_node
 from swarmlet.control.leading import not_leader
 from swarmlet.raft.agreement import Agreement
 from swarmlet.store.store import Store, Transaction
@@ -132,6 +132,7 @@ class CertificateAuthority:
     async def _add(self, node: pb.Node) -> None:
         def create(transaction: Transaction) -> None:
             if transaction.view.nodes.get(node.id) is None:
+                inherit_labels(transaction, node)
                 transaction.create(node)
 
         try:

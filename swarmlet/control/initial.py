@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import random
+from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime, timedelta
 
@@ -96,8 +97,11 @@ def alone_transaction(
     until someone promotes them again. `address` is the manager's host:port.
     """
     writing = Transaction(view, lambda: new_id(rng))
+    is_restore = view.nodes.get(node_id) is None
     for node in view.nodes:
         changed = deepcopy(node)
+        if is_restore:
+            changed.status.is_from_backup = node.description.hostname != hostname
         if node.id == node_id:
             _make_leader(changed, address)
         else:
@@ -105,7 +109,7 @@ def alone_transaction(
             changed.ClearField("manager_status")
         if changed != node:
             writing.update(changed)
-    if view.nodes.get(node_id) is None:
+    if is_restore:
         own = new_node(
             node_id,
             pb.NODE_ROLE_MANAGER,
@@ -114,10 +118,29 @@ def alone_transaction(
             address=address,
         )
         _make_leader(own, address)
+        _take_labels(own, view.nodes.find("hostname", hostname))
         writing.create(own)
     transaction = pb.Transaction(operation_id=new_id(rng), changes=writing.changes)
     transaction.time.FromDatetime(now)
     return transaction
+
+
+def inherit_labels(transaction: Transaction, node: pb.Node) -> None:
+    """Gives a joining node the labels that its host had in a restored backup.
+
+    Only once, and only after a restore: labels decide where secrets go, and a node chooses its own hostname.
+    """
+    namesakes = transaction.view.nodes.find("hostname", node.description.hostname)
+    former = [each for each in namesakes if each.status.is_from_backup and node.description.hostname]
+    _take_labels(node, former)
+    for each in former:
+        with transaction.edit(each) as changed:
+            changed.status.is_from_backup = False
+
+
+def _take_labels(node: pb.Node, former: Sequence[pb.Node]) -> None:
+    if former:
+        node.spec.labels.update(max(former, key=lambda each: each.created_at.ToNanoseconds()).spec.labels)
 
 
 def _make_leader(node: pb.Node, address: str) -> None:

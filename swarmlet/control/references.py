@@ -9,10 +9,12 @@ from __future__ import annotations
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.store.tables import T, Table, Tables
+from swarmlet.api.words import word_of
+from swarmlet.store.tables import StoredObject, T, Table, Tables
 
 SELF = "self"
 """Names the node that receives the request."""
+LISTED_MAX = 10
 
 
 def find_named(table: Table[T], reference: str) -> T:
@@ -79,6 +81,12 @@ def find_service_or_tasks(view: Tables, reference: str) -> tuple[pb.Service | No
         raise NotFound(f"no such task or service: {reference}") from None
 
 
+def _described(value: StoredObject) -> str:
+    if not isinstance(value, pb.Node):
+        return value.id
+    return f"{value.id} ({word_of(pb.NodeState, value.status.state).capitalize()})"
+
+
 def _find(table: Table[T], reference: str, named: list[T]) -> T:
     if not reference:
         raise InvalidArgument(f"the reference to a {table.kind} is empty: give a name or an id")
@@ -89,5 +97,8 @@ def _find(table: Table[T], reference: str, named: list[T]) -> T:
     if not found:
         raise NotFound(f"{table.kind} {reference} not found")
     if len(found) > 1:
-        raise InvalidArgument(f"{table.kind} {reference} is ambiguous ({len(found)} matches found)")
+        text = f"{table.kind} {reference} is ambiguous ({len(found)} matches found)"
+        # A longer prefix helps with ids; with a name only the ids do.
+        listed = ", ".join(sorted(map(_described, named[:LISTED_MAX])))
+        raise InvalidArgument(f"{text}: use an id: {listed}" if listed else text)
     return found[0]

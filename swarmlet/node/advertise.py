@@ -103,11 +103,13 @@ def at_its_address(membership: Membership, config: DaemonConfig) -> Membership:
         if config.advertise_addr:
             raise
         return membership
+    return membership if address == membership.advertise_addr else moved_to(membership, address)
+
+
+def moved_to(membership: Membership, address: str) -> Membership:
     before = membership.advertise_addr
-    if address == before:
-        return membership
     managers = tuple(address if manager == before else manager for manager in membership.managers)
-    return replace(membership, advertise_addr=address, managers=managers, chosen_beside=None)
+    return replace(membership, advertise_addr=address, managers=managers, chosen_beside=None, was_local=False)
 
 
 def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:

@@ -8,6 +8,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity
 from swarmlet.control.majority import span
+from swarmlet.runtime.docker_config import OWNER_LABEL
 
 
 def way_back(identity: Identity, now: datetime) -> str:
@@ -26,6 +27,14 @@ def way_back(identity: Identity, now: datetime) -> str:
     return (
         f'{text}run "swarmlet swarm leave --force" {again} If the certificates of all managers have expired, '
         'first run "swarmlet swarm init --force-new-cluster" on one of them, which continues with its state.'
+    )
+
+
+def containers_left_warning(node_id: str, reason: str) -> str:
+    """For a node that has left its swarm without its engine."""
+    return (
+        f"the engine does not answer ({reason}), so the swarm's containers were not removed. When it is "
+        f"back, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"
     )
 
 

@@ -35,13 +35,16 @@ from swarmlet.ca.root import RootCA
 from swarmlet.control.absent import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.node import eventloop, managercode
+from swarmlet.node.addresswatch import save_if_moved, watch_address
 from swarmlet.node.advertise import (
     advertise_address,
     at_its_address,
     listen_address,
+    moved_to,
     nobody_there,
     requested_listen_address,
 )
+from swarmlet.node.cautions import containers_left_warning
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.dockerclients import serve_docker_clients
 from swarmlet.node.failure import forget_failure, note_failure, reason_of
@@ -51,7 +54,7 @@ from swarmlet.node.listeners import Listeners, refuse_waiting
 from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.metrics.server import serving_metrics
-from swarmlet.node.networks import network_of, require_balancer
+from swarmlet.node.networks import clear_host, require_balancer
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
 from swarmlet.node.servicemanager import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
@@ -176,21 +179,14 @@ class Daemon:
         await self._dashboard.start()
         log.info("daemon ready", socket=str(self._config.socket), version=__version__)
 
-    def _at_its_address(self, membership: Membership) -> Membership:
-        """Saves a new address of this node. Its agent and manager report the address to the other nodes."""
-        found = at_its_address(membership, self._config)
-        if found != membership:
-            log.warning(
-                "this node has a new address", before=membership.advertise_addr, now=found.advertise_addr
-            )
-            self._state.save_membership(found)
-        return found
-
     async def until(self, stopped: asyncio.Event) -> None:
         """Returns when `stopped` is set; raises the error if the node cannot continue."""
         stopping: asyncio.Future[Any] = asyncio.ensure_future(stopped.wait())
-        await asyncio.wait({stopping, self._failure}, return_when=asyncio.FIRST_COMPLETED)
+        watching = self._changing.begin(watch_address(lambda: self.swarm, self._config, self._move))
+        await asyncio.wait({stopping, watching, self._failure}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
+        if watching.done():
+            await watching
         if self._failure.done():
             await self._failure
 
@@ -334,10 +330,9 @@ class Daemon:
                 from swarmlet.node.quorumwarnings import manager_leave_warning
 
                 raise FailedPrecondition(manager_leave_warning(swarm.manager.raft))
-            warning = await swarm.leave_group()
-            await swarm.remove_tasks()
+            warnings = await swarm.leave(force=request.force)
             await self._abandon()
-            return pb.SwarmLeaveResponse(warnings=[warning] if warning else [])
+            return pb.SwarmLeaveResponse(warnings=warnings)
 
     async def open_dashboard(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse:
         """Returns a link that logs a user in to the dashboard."""
@@ -359,10 +354,14 @@ class Daemon:
         """Allowed as in Docker, since a user who has lost the key must be able to start anew."""
         if not request.force:
             raise FailedPrecondition(LOCKED)
-        await self._clear(membership, await self._make_runtime(membership))
+        response = pb.SwarmLeaveResponse()
+        try:
+            await clear_host(membership, self._config, self._state, await self._make_runtime(membership))
+        except Unavailable as error:
+            response.warnings.append(containers_left_warning(membership.node_id, error.message))
         self._state.forget_swarm()
         self._locked = None
-        return pb.SwarmLeaveResponse()
+        return response
 
     # ---- disasters
 
@@ -382,7 +381,7 @@ class Daemon:
             # The others' addresses would only delay this node's agent on its way to its leader.
             membership = replace(before, advertise_addr=address, managers=(address,))
             if advertise_addr:
-                membership = replace(membership, chosen_beside=self._config.advertise_addr)
+                membership = replace(membership, chosen_beside=self._config.advertise_addr, was_local=False)
             self._state.save_membership(membership)
             await self._pause()
             try:
@@ -493,7 +492,16 @@ class Daemon:
             from swarmlet.node.repair import check_has_log
 
             check_has_log(self._state, membership)
-        await self._enter(identity, self._at_its_address(membership), vault)
+        membership = save_if_moved(self._state, membership, at_its_address(membership, self._config))
+        await self._enter(identity, membership, vault)
+
+    async def _move(self, swarm: SwarmNode, address: str) -> None:
+        """Starts the node again at a new address, as a new daemon would; its tasks keep running."""
+        async with self._busy:
+            if self.swarm is swarm:
+                await self._pause()
+                moved = save_if_moved(self._state, swarm.membership, moved_to(swarm.membership, address))
+                await self._enter(swarm.identity, moved, swarm.vault)
 
     @contextlib.asynccontextmanager
     async def _new_vault(
@@ -531,24 +539,10 @@ class Daemon:
 
         if before is not None and before.runtime != choice.runtime:
             try:
-                await self._clear(membership, made(before))
+                await clear_host(membership, self._config, self._state, made(before))
             except (SwarmletError, OSError) as error:
                 log.warning("tasks from before the change of runtime may still run", error=str(error))
         return made(choice)
-
-    async def _clear(self, membership: Membership, runtime: Runtime) -> None:
-        """Ends the tasks of `runtime` and the swarm's networks here, without an agent. Closes it."""
-        network = network_of(membership, self._config, self._state, runtime)
-        try:
-            # Started first: an engine calls its network driver when containers leave the swarm's networks.
-            await network.start()
-            removals = map(runtime.remove_leftover, await runtime.leftovers())
-            for error in filter(None, await asyncio.gather(*removals, return_exceptions=True)):
-                raise error
-            await network.clear()
-        finally:
-            await network.close()
-            await runtime.close()
 
     async def _enter(self, identity: Identity, membership: Membership, vault: Vault) -> SwarmNode:
         runtime = await self._make_runtime(membership)

@@ -100,6 +100,21 @@ def network_of(
     )
 
 
+async def clear_host(membership: Membership, config: DaemonConfig, state: StateDir, runtime: Runtime) -> None:
+    """Ends the tasks of `runtime` and the swarm's networks here, without an agent. Closes it."""
+    network = network_of(membership, config, state, runtime)
+    try:
+        # Started first: an engine calls its network driver when containers leave the swarm's networks.
+        await network.start()
+        removals = map(runtime.remove_leftover, await runtime.leftovers())
+        for error in filter(None, await asyncio.gather(*removals, return_exceptions=True)):
+            raise error
+        await network.clear()
+    finally:
+        await network.close()
+        await runtime.close()
+
+
 def remembered_tables(state: StateDir) -> TableFile:
     """Where the agent saves the endpoint table."""
     return TableFile(state.worker / _ENDPOINTS, BOOT_ID.read_text().strip())

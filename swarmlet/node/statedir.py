@@ -57,6 +57,8 @@ class Membership:
     """Where a command has told this node's manager to listen; empty: where the daemon's flag says."""
     listen_beside: str = ""
     """The daemon's --listen-addr at that time: `listen_addr` holds until that flag changes."""
+    was_local: bool = False
+    """Whether the host has had the advertised address itself, rather than a router in front of it."""
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from swarmlet.agent.leaderlink import LeaderLink
 from swarmlet.api import pb
 from swarmlet.api.addresses import split_address
 from swarmlet.api.background import cancel, to_the_end
-from swarmlet.api.errors import NotFound, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.ca.atrest import SealBroken
 from swarmlet.ca.bootstrap import AGENT_PROTOCOL
@@ -31,7 +31,7 @@ from swarmlet.ca.peers import Dialer
 from swarmlet.control.majority import CERTAIN_SECONDS, lost_seconds
 from swarmlet.node import managercode
 from swarmlet.node.advertise import address_from_here, listen_address
-from swarmlet.node.cautions import no_answer, way_back
+from swarmlet.node.cautions import containers_left_warning, no_answer, way_back
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.identities import IdentityKeeper
 from swarmlet.node.networks import network_of, remembered_tables
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
 
 RETRY_SECONDS = 1.0
+ENGINE_SECONDS = 10.0
 SAVE_AGAIN_SECONDS = 10.0
 REACH_SECONDS = 2.0
 """How long this node may take to answer itself."""
@@ -267,12 +268,38 @@ class SwarmNode:
         """
         return way_back(self.identity, self._now()) if self._cut_off_seconds >= CERTAIN_SECONDS else ""
 
-    async def remove_tasks(self) -> None:
-        """Ends and removes every task of the swarm on this node; call it before leaving."""
+    async def leave(self, *, force: bool) -> list[str]:
+        """Gives up this node's vote, tasks and networks; returns warnings. Call `stop` afterwards.
+
+        Raises FailedPrecondition, with nothing changed, if the engine does not answer, unless forced.
+        """
+        away = await self._why_engine_is_away()
+        if away and not force:
+            raise FailedPrecondition(
+                f"this node cannot remove its tasks, because its engine does not answer ({away}). Start the "
+                "engine and try again, or use --force to leave the containers behind"
+            )
+        warnings = [await self.leave_group()]
         self._is_stopping = True
         await self.agent.stop()
-        await self.agent.remove_all_tasks()
-        await self.network.clear()
+        if away:
+            warnings.append(containers_left_warning(self.identity.node_id, away))
+        else:
+            await self.agent.remove_all_tasks()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ENGINE_SECONDS if away else None):
+                await self.network.clear()
+        return list(filter(None, warnings))
+
+    async def _why_engine_is_away(self) -> str:
+        try:
+            async with asyncio.timeout(ENGINE_SECONDS):
+                await self._runtime.describe()
+        except TimeoutError:
+            return f"no answer within {ENGINE_SECONDS:.0f} s"
+        except SwarmletError as error:
+            return error.message
+        return ""
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
@@ -429,7 +456,11 @@ class SwarmNode:
         addresses = tuple(m.address for m in managers)
         if addresses == tuple(self.membership.managers):
             return
-        self.membership = replace(self.membership, managers=addresses)
+        self.remember(replace(self.membership, managers=addresses))
+
+    def remember(self, membership: Membership) -> None:
+        """Replaces the membership, and saves it soon."""
+        self.membership = membership
         self._is_unsaved.set()
 
     async def _keep_saved(self) -> None:

@@ -198,6 +198,34 @@ def test_a_backup_that_is_damaged_or_not_ours_leaves_the_node_as_it_was(
     assert "already part of a swarm" in said
 
 
+def test_hosts_of_a_restored_swarm_get_their_labels_back_once(daemons: Daemons, tmp_path: Path) -> None:
+    manager, worker = daemons.ready("manager1"), daemons.ready("manager2")
+    manager.swarmlet("swarm", "init")
+    token = manager.swarmlet("swarm", "join-token", "-q", "worker").strip()
+    join = ("swarm", "join", "--token", token, daemons.nodes["manager1"].cluster_address)
+    worker.swarmlet(*join)
+    for name in ("manager1", "manager2"):
+        manager.swarmlet("node", "update", "--label-add", f"db={name}", name)
+    manager.swarmlet("system", "backup", "--insecure", str(tmp_path / "backup"))
+
+    def id_and_labels(node: Commands) -> tuple[str, dict[str, str]]:
+        node_id = node.swarmlet("system", "info", "--format", "{{.Swarm.NodeID}}").strip()
+        return node_id, json.loads(manager.swarmlet("node", "inspect", node_id))[0]["Spec"]["Labels"]
+
+    worker.swarmlet("swarm", "leave")
+    manager.swarmlet("swarm", "leave", "--force")
+    manager.swarmlet("system", "restore", str(tmp_path / "backup"))
+    worker.swarmlet(*join)
+
+    assert id_and_labels(manager)[1] == {"db": "manager1"}
+    node_id, labels = id_and_labels(worker)
+    assert labels == {"db": "manager2"}
+    assert node_id in manager.swarmlet("node", "update", "--label-add", "a=b", "manager2", fails=True)
+    worker.swarmlet("swarm", "leave")
+    worker.swarmlet(*join)
+    assert id_and_labels(worker)[1] == {}
+
+
 def test_check_finds_a_flipped_bit_and_repairs_nothing(daemons: Daemons, tmp_path: Path) -> None:
     node = daemons.ready("manager1")
     node.swarmlet("swarm", "init")

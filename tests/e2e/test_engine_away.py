@@ -14,6 +14,21 @@ def found_by(commands: Commands) -> dict[str, Any]:
     return dict(json.loads(commands.swarmlet("node", "inspect", "self"))[0])
 
 
+def test_leaving_without_the_engine_is_refused_at_once_or_forced(daemons: Daemons, short_tmp: Path) -> None:
+    manager = daemons.ready("manager1")
+    manager.swarmlet("swarm", "init")
+    token = manager.swarmlet("swarm", "join-token", "-q", "worker").strip()
+    socket = short_tmp / "docker.sock"
+    worker = daemons.ready("manager2", flags=("--runtime", "docker", "--docker-host", f"unix://{socket}"))
+    with mock_engine(socket):
+        worker.swarmlet("swarm", "join", "--token", token, daemons.nodes["manager1"].cluster_address)
+
+    assert "its engine does not answer" in worker.swarmlet("swarm", "leave", fails=True)
+    assert "Swarm: active" in worker.swarmlet("system", "info")
+    assert "containers were not removed" in worker.swarmlet("swarm", "leave", "--force", errors=True)
+    assert "Swarm: inactive" in worker.swarmlet("system", "info")
+
+
 def test_node_with_an_engine_waits_for_it_and_never_runs_programs(daemons: Daemons, short_tmp: Path) -> None:
     socket = short_tmp / "docker.sock"
     flags = ("--runtime", "auto", "--docker-host", f"unix://{socket}")

@@ -49,7 +49,10 @@ async def test_a_node_is_found_by_id_hostname_prefix_and_self() -> None:
     assert await found("self") == "one"
     assert await found("alpha") == "one"
     assert await found("tw") == "two"
-    with pytest.raises(InvalidArgument, match=r"^node beta is ambiguous \(2 matches found\)$"):
+    with pytest.raises(
+        InvalidArgument,
+        match=r"^node beta is ambiguous \(2 matches found\): use an id: \w+ \(\w+\), \w+ \(\w+\)$",
+    ):
         await found("beta")
     with pytest.raises(NotFound, match=r"^node gamma not found$"):
         await found("gamma")

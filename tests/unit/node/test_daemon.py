@@ -96,16 +96,15 @@ async def test_a_node_leaves_although_nobody_waits_until_its_tasks_have_ended(tm
     node = daemon.Daemon(config, rng=random.Random(1))
     ending, ended = asyncio.Event(), asyncio.Event()
 
-    async def remove_tasks() -> None:
+    async def leave(*, force: bool) -> list[str]:
         ending.set()
         await ended.wait()
+        return []
 
     async def done() -> str:
         return ""
 
-    node.swarm = cast(
-        SwarmNode, SimpleNamespace(manager=None, leave_group=done, remove_tasks=remove_tasks, stop=done)
-    )
+    node.swarm = cast(SwarmNode, SimpleNamespace(manager=None, leave=leave, stop=done))
     leaving = asyncio.create_task(node.leave(pb.SwarmLeaveRequest()))
     await ending.wait()
 
