@@ -209,6 +209,14 @@ def encode(message_class: type, attrs: Mapping[str, object] | None = None, /, **
     return bytes(message.data)
 
 
+def encode_attribute(number: int, value: bytes) -> bytes:
+    """One attribute alone, for messages of which the rest is cached."""
+    attribute = nlmsg.binary().setvalue(value)
+    attribute["header"]["type"] = number
+    attribute.encode()
+    return bytes(attribute.data)
+
+
 def nested(attrs: Mapping[str, object]) -> dict[str, object]:
     """The value of an attribute that consists of others."""
     return {"attrs": list(attrs.items())}

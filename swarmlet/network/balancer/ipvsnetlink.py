@@ -19,7 +19,16 @@ from pyroute2.netlink.generic import ipvs
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.rtnetlink import Change, RouteSocket, attributes, decode, encode, nested, number_of
+from swarmlet.network.rtnetlink import (
+    Change,
+    RouteSocket,
+    attributes,
+    decode,
+    encode,
+    encode_attribute,
+    nested,
+    number_of,
+)
 from swarmlet.network.traffic import Traffic
 
 SCHEDULER = "rr"
@@ -38,8 +47,9 @@ _SETTINGS = {
     "conn_reuse_mode": 0,
 }
 _MASQUERADING = 0
+_DEST, _DEST_ADDR = 2, 1
 _CACHED_MAX = 1 << 14
-"""Encoding a backend takes 0.3 ms, and all containers on a network get the same backends."""
+"""All containers on a network get the same commands."""
 _GET_FAMILY = encode(ctrlmsg, {"CTRL_ATTR_FAMILY_NAME": ipvs.GENL_NAME}, cmd=CTRL_CMD_GETFAMILY, version=1)
 _HEADER_BYTES = 4
 # For `_counting`, from linux/ip_vs.h: attributes of a command, of a service, and of its counters.
@@ -279,12 +289,18 @@ def _command(command: int, service: Service) -> Command:
 
 @lru_cache(_CACHED_MAX)
 def _backend(backend: Backend, weight: int) -> bytes:
-    """The attribute that follows a command's service."""
+    """The attribute that follows a command's service. In parts, since only the address is new each time."""
     address, port = backend
-    attrs = {"ADDR_FAMILY": socket.AF_INET, "ADDR": str(address), "PORT": port, "WEIGHT": weight}
-    attrs |= {"FWD_METHOD": _MASQUERADING, "U_THRESH": 0, "L_THRESH": 0}
+    return encode_attribute(_DEST, encode_attribute(_DEST_ADDR, address.packed) + _settings(port, weight))
+
+
+@lru_cache
+def _settings(port: int, weight: int) -> bytes:
+    """The other attributes of a backend."""
+    attrs = {"ADDR_FAMILY": socket.AF_INET, "PORT": port, "WEIGHT": weight, "FWD_METHOD": _MASQUERADING}
+    attrs |= {"U_THRESH": 0, "L_THRESH": 0}
     described = nested({f"IPVS_DEST_ATTR_{name}": value for name, value in attrs.items()})
-    return encode(ipvs.ipvsmsg, {"IPVS_CMD_ATTR_DEST": described})[_HEADER_BYTES:]
+    return attributes(encode(ipvs.ipvsmsg, {"IPVS_CMD_ATTR_DEST": described}), _HEADER_BYTES)[_DEST]
 
 
 @lru_cache(1)
