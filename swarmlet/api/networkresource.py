@@ -12,6 +12,7 @@ from typing import Any
 from swarmlet.api import networks, pb
 from swarmlet.api.dockerjson import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.taskstate import is_terminal
 
 
 def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict[str, Any]:
@@ -43,6 +44,32 @@ def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict
         "Options": options or None,
         "Labels": dict(sorted(spec.labels.items())) or None,
     }
+
+
+def network_services(
+    network: pb.Network, services: Iterable[pb.Service], tasks: Iterable[pb.Task]
+) -> dict[str, Any]:
+    """As in Docker's verbose inspect: the services on the network, with their virtual IPs and tasks."""
+    shown: dict[str, Any] = {}
+    for service in services:
+        vips = [vip.addr for vip in service.endpoint.virtual_ips if vip.network_id == network.id]
+        if vips or any(a.target == network.id for a in service.spec.task_template.networks):
+            address = vips[0].partition("/")[0] if vips else ""
+            ports = [f"Target: {p.target_port}, Publish: {p.published_port}" for p in service.endpoint.ports]
+            shown[service.spec.name] = {"VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": []}
+    for task in tasks:
+        for attachment in task.networks_attachments:
+            if attachment.network.id != network.id or is_terminal(task.status.state):
+                continue
+            entry = shown.get(task.service_name)
+            if entry is not None:
+                entry["Tasks"].append(
+                    {
+                        "Name": f"{task.service_name}.{task.slot or task.node_id}.{task.id}",
+                        "EndpointIP": next(iter(attachment.addresses), "").partition("/")[0],
+                    }
+                )
+    return shown
 
 
 def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:

@@ -227,7 +227,7 @@ def inspect_network(
     options: GlobalOptions, args: tuple[str, ...], template: str | None, verbose: bool
 ) -> None:
     """Display detailed information on one or more networks"""
-    from swarmlet.api.networkresource import network_resource
+    from swarmlet.api.networkresource import network_resource, network_services
     from swarmlet.api.networks import takes_guests
 
     def fetch(client: Client, reference: str) -> dict[str, Any]:
@@ -235,36 +235,10 @@ def inspect_network(
         # The nodes know the containers that belong to no task.
         shown = network_resource(found, client.find(pb.Node) if takes_guests(found) else ())
         if verbose:
-            shown["Services"] = _services(client, found)
+            shown["Services"] = network_services(found, client.find(pb.Service), client.find(pb.Task))
         return shown
 
     inspect(options, args, fetch, template=template)
-
-
-def _services(client: Client, found: pb.Network) -> dict[str, Any]:
-    """As in Docker's verbose inspect: the services on the network, with their virtual IPs and tasks."""
-    from swarmlet.api.taskstate import is_terminal
-
-    services: dict[str, Any] = {}
-    for service in client.find(pb.Service):
-        vips = [vip.addr for vip in service.endpoint.virtual_ips if vip.network_id == found.id]
-        if vips or any(a.target == found.id for a in service.spec.task_template.networks):
-            address = vips[0].partition("/")[0] if vips else ""
-            ports = [f"Target: {p.target_port}, Publish: {p.published_port}" for p in service.endpoint.ports]
-            services[service.spec.name] = {"VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": []}
-    for task in client.find(pb.Task):
-        for attachment in task.networks_attachments:
-            if attachment.network.id != found.id or is_terminal(task.status.state):
-                continue
-            entry = services.get(task.service_name)
-            if entry is not None:
-                entry["Tasks"].append(
-                    {
-                        "Name": f"{task.service_name}.{task.slot or task.node_id}.{task.id}",
-                        "EndpointIP": next(iter(attachment.addresses), "").partition("/")[0],
-                    }
-                )
-    return services
 
 
 @network.command("diagnose", usage="[OPTIONS] [NETWORK|SERVICE]", completes=_complete)

@@ -18,7 +18,7 @@ from swarmlet.api.errors import (
     PermissionDenied,
     Unavailable,
 )
-from swarmlet.api.networkresource import network_resource, read_resource
+from swarmlet.api.networkresource import network_resource, network_services, read_resource
 from swarmlet.control.filters import has_prefix
 from swarmlet.control.interface import ControlInterface
 from swarmlet.engineapi.answers import answer, done
@@ -117,6 +117,11 @@ async def inspect(request: web.Request) -> web.StreamResponse:
     if engine is not None:
         with contextlib.suppress(Unavailable):
             shown["Containers"] = await containers_on(engine, found.id) or None
+    if is_true(request.query.get("verbose", "")):
+        control = control_of(request)
+        services = (await control.list_services(pb.ListServicesRequest())).services
+        tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
+        shown["Services"] = await asyncio.to_thread(network_services, found, services, tasks)
     return answer(shown)
 
 
