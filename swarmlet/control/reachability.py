@@ -24,7 +24,7 @@ class Carrier(NamedTuple):
     overhead_bytes: int
 
 
-CUT = frozenset({"esp-dropped", "udp-dropped", "unreachable"})
+CUT = frozenset({"esp-dropped", "tcp-dropped", "udp-dropped", "unreachable"})
 """The kinds of findings of a path that is cut."""
 _ENCRYPTED = Carrier("esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True))
 
@@ -67,6 +67,7 @@ def path_findings(
         unreachable |= certain.keys() - dropped
         alive = {pair: path for pair, path in paths.items() if pair not in dead}
         yield from _silent(after, alive)
+        yield from _without_tcp(after, told, alive)
         yield from _too_large(after, carrier, told, alive)
     yield from _unreachable(after, unreachable)
 
@@ -196,6 +197,40 @@ def _silent(facts: Facts, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFindi
             advice="look for rules that drop packets in the containers' own namespaces, and for other VXLAN "
             "devices with the network's VNI; if the cause is in the container, a new task helps",
         )
+
+
+def _without_tcp(
+    facts: Facts, told: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
+) -> Iterator[pb.NetworkFinding]:
+    """Paths between nodes that carry echo requests, but no TCP at all."""
+    tried = {
+        pair: [probe for _, probe in path.probes if probe.HasField("tcp_answered")]
+        for pair, path in paths.items()
+    }
+    # A container that does not answer on its own node has a firewall of its own.
+    local = (probe for (one, other), probes in tried.items() if one == other for probe in probes)
+    filtered = {probe.to_address for probe in local if not probe.tcp_answered}
+    results = {
+        pair: [p.tcp_answered for p in probes if filtered.isdisjoint((p.from_address, p.to_address))]
+        for pair, probes in tried.items()
+        if pair[0] != pair[1]
+    }
+    cut = sorted(pair for pair, answered in results.items() if answered and not any(answered))
+    if not cut:
+        return
+    working = {node for pair, answered in results.items() if any(answered) for node in pair}
+    concerned = {node for pair in cut for node in pair}
+    suspects = sorted(concerned - working or concerned, key=facts.hostname)
+    interface = told.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
+    between = few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
+    yield pb.NetworkFinding(
+        kind="tcp-dropped",
+        node_id=suspects[0] if len(suspects) == 1 else "",
+        text=f"containers answer echo requests, but no TCP connection opens, between {between}",
+        advice="some network cards, such as VMware's vmxnet3, damage packets inside VXLAN with checksum "
+        f'offload: try "ethtool -K {interface} tx-checksum-ip-generic off" on '
+        f"{few([facts.hostname(node) for node in suspects])}; else look for a firewall that inspects VXLAN",
+    )
 
 
 def _too_large(

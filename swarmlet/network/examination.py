@@ -12,7 +12,7 @@ import random
 import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address, ip_interface
 from typing import Any, NamedTuple, TypeVar
@@ -44,6 +44,8 @@ NARROWED_MAX = 4
 NARROW_STEP_BYTES = 10
 NARROW_BYTES_MIN = 576
 ENGINES_RESOLVER = "127.0.0.11"
+_DISCARD_PORT = 9
+"""Hardly any container listens there, and a refusal is an answer too."""
 _LOST_INTERFACE = "attachment"
 
 _WHAT_WAS_WRONG = {
@@ -104,6 +106,7 @@ async def examine(
     raised."""
     wanted = frozenset(examination.network_ids)
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
+    report.underlay_interface = await asyncio.to_thread(_interface_name, address)
     async with _own_vantage(node_id, table) as own:
         vantages = [*containers, *own]
         attached: dict[str, set[IPv4Address]] = defaultdict(set)
@@ -125,6 +128,7 @@ async def examine(
             _ask_nodes(node_id, table, rng),
             _ask_names(examination, wanted, table, vantages, rng),
         )
+        await asyncio.gather(*(_connect(each, reached, table) for each in vantages))
     report.probes.extend(reached)
     report.nodes.extend(nodes)
     report.names.extend(names)
@@ -274,6 +278,36 @@ def _mtus(own: Iterable[Address]) -> dict[Address, int]:
     """How large packets from these addresses of the thread's namespace may be; 0: not known."""
     with RouteSocket() as kernel:
         return {address: underlay.own_mtu(kernel, address) or 0 for address in own}
+
+
+def _interface_name(address: Address) -> str:
+    with RouteSocket() as kernel:
+        link = underlay.own_link(kernel, address)
+    return link.name if link else ""
+
+
+async def _connect(vantage: Vantage, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
+    """Tries TCP where echo requests pass: some network cards damage only packets whose checksum they add."""
+    # On the ingress network, tasks are isolated; only the nodes answer each other.
+    nodes = {node.ingress_address.partition("/")[0] for node in table.nodes.values()}
+    ingress_id = table.ingress_id
+    tried = [
+        probe
+        for probe in reached
+        if probe.answered
+        and str(vantage.addresses.get(probe.network_id)) == probe.from_address
+        and (probe.network_id != ingress_id or {probe.from_address, probe.to_address} <= nodes)
+    ]
+
+    async def connect(sock: socket.socket, probe: pb.NetworkProbe) -> None:
+        answered = await probes.answers_tcp(sock, ip_address(probe.to_address), _DISCARD_PORT)
+        if answered is not None:
+            probe.tcp_answered = answered
+
+    # The container may just have ended.
+    with suppress(SwarmletError, OSError), ExitStack() as stack:
+        sockets = await vantage.run(lambda: [stack.enter_context(probes.tcp_socket()) for _ in tried])
+        await asyncio.gather(*map(connect, sockets, tried))
 
 
 async def _echo(

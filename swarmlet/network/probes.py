@@ -23,6 +23,8 @@ from swarmlet.network.portprobes import refusals
 
 ROUNDS_SECONDS = (0.4, 0.6, 1.0)
 """How long to wait for answers in each round, before asking again and finally giving up."""
+CONNECT_TIMEOUT_SECONDS = 2.5
+"""The kernel repeats its first packet after a second."""
 ECHO_BYTES_MIN = 84
 """The size of an echo request that passes everywhere: what `ping` sends."""
 _ICMP_HEADER_BYTES = 8
@@ -77,6 +79,23 @@ def dns_socket() -> socket.socket:
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
     made.setblocking(False)
     return made
+
+
+def tcp_socket() -> socket.socket:
+    """A socket in the calling thread's namespace."""
+    return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+
+
+async def answers_tcp(sock: socket.socket, address: Address, port: int) -> bool | None:
+    """Whether a connection is accepted or refused, or else nothing comes back. None: another error."""
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            await asyncio.get_running_loop().sock_connect(sock, (str(address), port))
+    except TimeoutError:
+        return False
+    except OSError as error:
+        return True if isinstance(error, ConnectionRefusedError) else None
+    return True
 
 
 async def echo(

@@ -1171,6 +1171,7 @@ class NetworkProbe(_message.Message):
     BYTES_TRIED_FIELD_NUMBER: _builtins.int
     BYTES_ANSWERED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    TCP_ANSWERED_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     from_address: _builtins.str
     to_address: _builtins.str
@@ -1183,6 +1184,8 @@ class NetworkProbe(_message.Message):
     bytes_answered: _builtins.int
     error: _builtins.str
     """What the node's own kernel refused."""
+    tcp_answered: _builtins.bool
+    """Whether a TCP connection was accepted or refused; absent where none was tried."""
     def __init__(
         self,
         *,
@@ -1194,12 +1197,15 @@ class NetworkProbe(_message.Message):
         bytes_tried: _builtins.int = ...,
         bytes_answered: _builtins.int = ...,
         error: _builtins.str = ...,
+        tcp_answered: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tcp_answered", b"_tcp_answered", "tcp_answered", b"tcp_answered"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "bytes_answered", b"bytes_answered", "bytes_tried", b"bytes_tried", "error", b"error", "from_address", b"from_address", "network_id", b"network_id", "to_address", b"to_address", "to_node_id", b"to_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tcp_answered", b"_tcp_answered", "answered", b"answered", "bytes_answered", b"bytes_answered", "bytes_tried", b"bytes_tried", "error", b"error", "from_address", b"from_address", "network_id", b"network_id", "tcp_answered", b"tcp_answered", "to_address", b"to_address", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__tcp_answered: _TypeAlias = _typing.Literal["tcp_answered"]  # noqa: Y015
+    _WhichOneofArgType__tcp_answered: _TypeAlias = _typing.Literal["_tcp_answered", b"_tcp_answered"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tcp_answered) -> _WhichOneofReturnType__tcp_answered | None: ...
 
 Global___NetworkProbe: _TypeAlias = NetworkProbe  # noqa: Y015
 
@@ -1355,6 +1361,7 @@ class NetworkReport(_message.Message):
     PORTS_FIELD_NUMBER: _builtins.int
     ASKED_PORTS_FIELD_NUMBER: _builtins.int
     PORTS_LEFT_OUT_FIELD_NUMBER: _builtins.int
+    UNDERLAY_INTERFACE_FIELD_NUMBER: _builtins.int
     examination_id: _builtins.str
     without_overlays: _builtins.str
     """As EngineDescription has them."""
@@ -1366,6 +1373,8 @@ class NetworkReport(_message.Message):
     asked_ports: _builtins.bool
     """The node knows how to ask published ports, and has asked all but so many."""
     ports_left_out: _builtins.int
+    underlay_interface: _builtins.str
+    """The name of the interface that underlay_mtu is of."""
     @_builtins.property
     def began(self) -> _timestamp_pb2.Timestamp:
         """By the node's own clock."""
@@ -1407,10 +1416,11 @@ class NetworkReport(_message.Message):
         ports: _abc.Iterable[Global___PortProbe] | None = ...,
         asked_ports: _builtins.bool = ...,
         ports_left_out: _builtins.int = ...,
+        underlay_interface: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "ended", b"ended"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_mtu", b"underlay_mtu", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_interface", b"underlay_interface", "underlay_mtu", b"underlay_mtu", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

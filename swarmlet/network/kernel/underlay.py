@@ -13,7 +13,7 @@ from pyroute2.netlink.rtnl.rtmsg import rtmsg
 from swarmlet.api.networks import overhead_bytes
 from swarmlet.network.balancer.base import Address
 from swarmlet.network.kernel.entries import list_addresses
-from swarmlet.network.kernel.links import find_link
+from swarmlet.network.kernel.links import Link, find_link
 from swarmlet.network.rtnetlink import RouteSocket, decode, encode
 
 MTU_UNKNOWN = 1500
@@ -35,13 +35,16 @@ def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Add
     return {vtep: path_mtu(vtep) for vtep in vteps}
 
 
+def own_link(kernel: RouteSocket, address: Address) -> Link | None:
+    """The interface with this address; None if there is none. Raises OSError."""
+    indexes = (index for interface, index in list_addresses(kernel).items() if interface.ip == address)
+    return next((find_link(kernel, index=index) for index in indexes), None)
+
+
 def own_mtu(kernel: RouteSocket, address: Address) -> int | None:
-    """The MTU of the interface with this address; None if there is none. Raises OSError."""
-    for interface, index in list_addresses(kernel).items():
-        if interface.ip == address:
-            device = find_link(kernel, index=index)
-            return device.mtu if device else None
-    return None
+    """The MTU of `own_link`."""
+    device = own_link(kernel, address)
+    return device.mtu if device else None
 
 
 def inner_mtu(paths: Iterable[int | None], *, encrypted: bool = False) -> int:

@@ -106,6 +106,38 @@ def _report(node: str) -> pb.NodeNetworkReport:
     return of
 
 
+def test_the_node_without_tcp_to_any_other_is_told_about_checksum_offload(swarm: Swarm) -> None:
+    swarm.report("two").underlay_interface = "ens192"
+    for one, other in permutations(NODES, 2):
+        for probe in swarm.probes(one, other):
+            probe.tcp_answered = "two" not in (one, other)
+
+    (found,) = swarm.findings()
+
+    assert (found.kind, found.node_id) == ("tcp-dropped", "two")
+    assert '"ethtool -K ens192 tx-checksum-ip-generic off" on two;' in found.advice
+
+
+def test_a_container_that_drops_tcp_from_its_own_node_too_is_no_sign_of_a_broken_path(swarm: Swarm) -> None:
+    for probe in swarm.probes("one", "two"):
+        if probe.network_id == FRONT:
+            probe.tcp_answered = False
+    assert [each.kind for each in swarm.findings()] == ["tcp-dropped"]
+    neighbour = NetworkIP(FRONT, "10.0.0.9")
+    residents = {**swarm.after.residents, neighbour: Resident("container probe", "two")}
+    swarm.before = swarm.after = replace(swarm.after, residents=residents)
+
+    swarm.report("two").probes.add(
+        network_id=FRONT,
+        from_address=neighbour.ip,
+        to_address=TASK_AT["two"],
+        answered=True,
+        tcp_answered=False,
+    )
+
+    assert swarm.said() == []
+
+
 def test_nothing_is_found_where_all_is_well(swarm: Swarm) -> None:
     assert swarm.said() == []
 

@@ -121,6 +121,9 @@ class Kernel:
             return dict.fromkeys(names, "no answer")
         return {name: self.names.get(name, []) for name in names}
 
+    async def answers_tcp(self, sock: object, address: Address, port: int) -> bool:
+        return address in self.passes
+
     async def listens(self, address: str, port: int) -> bool:
         return False
 
@@ -140,6 +143,7 @@ async def report_of(
     monkeypatch.setattr(probes, "resolve", kernel.resolve)
     monkeypatch.setattr(probes, "listens_or_refuses", kernel.listens)
     monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
+    monkeypatch.setattr(probes, "answers_tcp", kernel.answers_tcp)
     monkeypatch.setattr(underlay, "own_mtu", lambda *_: 1450)
     return await examine(
         pb.NetworkExamination(network_ids=["n1"], **asked),
