@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import ipaddress
 from collections.abc import Iterable
+from contextlib import suppress
 
 from swarmlet.api import pb
 
@@ -164,6 +165,15 @@ def ipv6_range(share: pb.NodeShare, config: pb.IPAMConfig) -> str:
         if last >= first:
             return ""
     return str(found)
+
+
+def host_subnets(nodes: Iterable[pb.Node]) -> set[ipaddress.IPv4Network]:
+    """The subnets that these nodes use outside of the swarm's networks."""
+    found = set()
+    for text in {text for node in nodes for text in node.description.engine.subnets}:
+        with suppress(ValueError):
+            found.add(ipaddress.IPv4Network(text))
+    return found
 
 
 def overlap(one: IPNetwork, other: IPNetwork) -> bool:

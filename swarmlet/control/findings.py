@@ -21,6 +21,8 @@ CLOCK_SECONDS_MAX = 2.0
 FINDINGS_MAX = 1_000
 KIND_LENGTH_MAX, TEXT_LENGTH_MAX = 64, 1_000
 LOST_INTERFACE = "attachment"
+_WHOLE_POOL_PREFIX = 8
+"""A route as wide as this, as VPNs have them, does not say which addresses are in use."""
 _TASKS_PREFIX = "tasks."
 _PUT_RIGHT = "it was repaired; if it comes back, find out what else on that node changes the swarm's networks"
 
@@ -48,6 +50,7 @@ def find_faults(
             found += _unattached(before, after, wanted, of)
         found += _names(before, after, of)
         found += _without_encryption(after, wanted, of)
+        found += _overlaps(after, wanted, after.nodes[of.node_id])
     found.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
     for finding in found[:FINDINGS_MAX]:
         finding.kind, finding.text = finding.kind[:KIND_LENGTH_MAX], finding.text[:TEXT_LENGTH_MAX]
@@ -111,6 +114,23 @@ def _without_encryption(
             text=reason,
             advice="tasks on encrypted networks run on other nodes",
         )
+
+
+def _overlaps(facts: Facts, network_ids: frozenset[str], node: pb.Node) -> Iterator[pb.NetworkFinding]:
+    of_host = sorted(each for each in networks.host_subnets([node]) if each.prefixlen > _WHOLE_POOL_PREFIX)
+    for network in facts.networks.values():
+        if network.id not in network_ids or networks.is_node_local(network):
+            continue
+        for subnet in networks.subnets_of(network):
+            if shared := [str(each) for each in of_host if networks.overlap(subnet, each)]:
+                yield pb.NetworkFinding(
+                    kind="overlap",
+                    node_id=node.id,
+                    network_id=network.id,
+                    text=f"the subnet {subnet} overlaps {few(shared)}, which the host or its engine uses: "
+                    "tasks cannot reach those addresses, or cannot start here",
+                    advice="create the network again: the swarm then chooses another subnet, or use --subnet",
+                )
 
 
 def _clock(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:

@@ -66,6 +66,7 @@ class OverlayDriver:
 
     async def network_removed(self, engine_network: str) -> None:
         await self._attachments.remove_network(engine_network)
+        self._guests_changed()
 
     async def attach(
         self,

@@ -31,6 +31,7 @@ from swarmlet.network.examination import Faults, Vantage, examine
 from swarmlet.network.kernel.encryption import can_encrypt
 from swarmlet.network.kernel.namespaces import is_sandbox
 from swarmlet.network.kernel.overlay import Overlays, can_overlay
+from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.portprobes import needs_another_look, put_right
 from swarmlet.network.proxy import PortProxy
 from swarmlet.network.published import PublishedPorts, probe_published
@@ -39,7 +40,7 @@ from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 
-__all__ = ["KernelPlane", "can_encrypt", "can_overlay"]
+__all__ = ["KernelPlane", "can_encrypt", "can_overlay", "remove_former_nodes"]
 
 REPAIR_SECONDS = 5.0
 UNTOLD = "no manager has told this node of its networks yet"
@@ -141,6 +142,11 @@ class KernelPlane:
             for each in joined
             if each.is_guest
         ]
+
+    def task_addresses(self) -> set[tuple[str, str]]:
+        """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
+        tasks = (each for each in self._attachments.all() if each.sandbox and not each.is_guest)
+        return {(each.network_id, each.address.partition("/")[0]) for each in tasks}
 
     def key_use(self) -> tuple[int, int]:
         """As `Overlays.key_use`."""

@@ -170,6 +170,7 @@ class NodeNetwork:
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
                 self.runtime.overlay_key_use = self._plane.key_use
+                self.runtime.recovery.start(self._plane.task_addresses)
         if self.without_overlays:
             log.info("no overlay networks on this node", reason=self.without_overlays)
         else:
@@ -256,6 +257,12 @@ class NodeNetwork:
         await self._chosen.close()
         self._task_ports.close()
 
+    def _engine_called(self) -> None:
+        """The engine has told the driver of a guest, or has removed a network."""
+        self.guests_changed()
+        if self._guest_networks is not None:
+            self._guest_networks.check_soon()
+
     async def _keep_deputy(self) -> None:
         while True:
             await asyncio.sleep(DEPUTY_SECONDS)
@@ -293,13 +300,14 @@ class NodeNetwork:
                 ports=self._ports,
                 rng=random.SystemRandom(),
                 without_encryption=self.without_encryption,
-                guests_changed=self.guests_changed,
+                guests_changed=self._engine_called,
                 balances_ipv6=balances_ipv6,
             )
             remembered = await asyncio.to_thread(self.remembered)
             await plane.start(remembered, balancer=self.wanted_balancer)
         except (SwarmletError, OSError) as error:
             return str(error)
+        await kernel.remove_former_nodes(self.node_id)
         self._chosen = self._plane = plane
         self.known = {} if remembered is None else remembered.networks
         self.balancer = name

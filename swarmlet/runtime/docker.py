@@ -41,6 +41,8 @@ from swarmlet.runtime.docker_images import lacks_image
 from swarmlet.runtime.docker_info import described, managed_plugins, told_by_engine
 from swarmlet.runtime.docker_inventory import Inventory
 from swarmlet.runtime.docker_networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker_recovery import NetworkRecovery
+from swarmlet.runtime.docker_subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker_volumes import reconcile_volumes
 from swarmlet.runtime.hosts_file import hidden
 from swarmlet.runtime.life import Controller, stop_grace_seconds_of
@@ -67,6 +69,8 @@ class DockerRuntime(Containers):
         self.hostname = hostname
         self.guests = GuestNetworks(self.engine, self.networks)
         self._inventory = Inventory(self.engine)
+        self.recovery = NetworkRecovery(self)
+        self.networks.offer_changed = self.recovery.check_engine
         self.balancer = ""
         self.overlay_key_use: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """As `Overlays.key_use`."""
@@ -115,8 +119,21 @@ class DockerRuntime(Containers):
                 without_encryption=self.networks.why_no_encryption,
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,
+                subnets=await self._subnets(),
             ),
         )
+
+    async def _subnets(self) -> list[str]:
+        if self.networks.why_no_overlays:
+            return []
+        return described_subnets(
+            await asyncio.to_thread(routed_subnets), await self.engine.call(APIClient.networks)
+        )
+
+    def _on_connected(self, is_there: bool) -> None:
+        super()._on_connected(is_there)
+        if is_there:
+            self.recovery.check_engine()
 
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
@@ -147,6 +164,7 @@ class DockerRuntime(Containers):
         return await docker_usage.prune(self.engine, options)
 
     async def close(self) -> None:
+        await self.recovery.close()
         await self.guests.close()
         await super().close()
 

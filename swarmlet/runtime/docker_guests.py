@@ -17,6 +17,7 @@ import structlog
 from swarmlet.api import networks, pb
 from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime.docker_connection import EngineRefused
 from swarmlet.runtime.docker_engine import Engine
 from swarmlet.runtime.docker_networks import EngineNetworks
 
@@ -25,6 +26,7 @@ LOOK_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 3.0
 SHARE_SECONDS: Final = 2.0
 """How long to wait for a network's share: the managers assign it a moment after the network."""
+REMOVAL_SECONDS: Final = 0.5
 ASK_SECONDS: Final = 2.0
 """The timeout for containers' names: the engine itself may be waiting for us."""
 
@@ -51,17 +53,24 @@ class GuestNetworks:
         now = asyncio.get_running_loop().time()
         self._known_since = {i: self._known_since.get(i, now) for i in offered}
         self._dropped = (self._dropped | self._made.offered.keys()) - offered.keys()
+        has_new = not offered.keys() <= self._made.offered.keys()
         self._made.offered = offered
+        if has_new:
+            self._made.offer_changed()
         self._wake.set()
         if self._keeping is None:
             self._keeping = asyncio.create_task(self._keep())
 
     async def withdraw(self) -> None:
-        """Removes the unused networks from the engine, when the node leaves its swarm."""
+        """Removes the networks from the engine, when the node leaves its swarm."""
         await self.close()
-        self._made.offered = {}
         with suppress(SwarmletError):
-            await self._made.collect()
+            await self._made.leave()
+
+    def check_soon(self) -> None:
+        """Call it when the engine may have lost a network, such as by `docker network prune`."""
+        # The engine tells its driver before it forgets the network.
+        asyncio.get_running_loop().call_later(REMOVAL_SECONDS, self._wake.set)
 
     async def named(self, guests: Sequence[pb.Guest]) -> list[pb.Guest]:
         """The guests with their containers' names from the engine; the last known ones if it is too slow."""
@@ -104,9 +113,17 @@ class GuestNetworks:
         for network in list(self._made.offered.values()):
             known_seconds = now - self._known_since.get(network.id, now)
             is_due = bool(network.share.ip_range) or known_seconds >= SHARE_SECONDS
-            if not is_due or not await self._made.keep(network):
+            if not is_due or not await self._keep_one(network):
                 is_done = False
         return is_done
+
+    async def _keep_one(self, network: pb.Network) -> bool:
+        """A network that the engine refuses does not hold up the others."""
+        try:
+            return await self._made.keep(network)
+        except EngineRefused as error:
+            _log.warning("cannot create a network for users' containers", reason=str(error))
+            return False
 
     async def _ask(self, network_id: str, asked: dict[str, pb.Guest]) -> None:
         for holder, place in (await self._made.on_network(network_id)).items():

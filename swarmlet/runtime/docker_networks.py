@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker_config import OWNER_LABEL
 from swarmlet.runtime.docker_connection import EngineRefused
 from swarmlet.runtime.docker_engine import Engine
+from swarmlet.runtime.docker_subnets import subnets_of
 
 NETWORK_LABEL: Final = networks.ENGINE_NETWORK_LABEL
 _SHORT_ID: Final = 8
@@ -58,6 +60,20 @@ def on_networks(config: Json, endpoints: Sequence[NetworkEndpoint]) -> Json:
     return placed
 
 
+def connect_container(client: APIClient, container: str, network: str, settings: Mapping[str, Any]) -> None:
+    """For `Engine.call`. `settings`: as in the engine's API (EndpointSettings)."""
+    addresses = settings.get("IPAMConfig") or {}
+    client.connect_container_to_network(
+        container,
+        network,
+        ipv4_address=addresses.get("IPv4Address"),
+        ipv6_address=addresses.get("IPv6Address"),
+        aliases=settings.get("Aliases"),
+        links=[link.partition(":")[::2] for link in settings.get("Links") or ()],
+        driver_opt=settings.get("DriverOpts"),
+    )
+
+
 class EngineNetworks:
     """All methods on one event loop. They raise EngineRefused and EngineUnavailable."""
 
@@ -70,12 +86,25 @@ class EngineNetworks:
         self.offered: Mapping[str, pb.Network] = {}
         """By id: networks that are kept even without a task, for guests (see `docker_guests`)."""
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._users: dict[str, set[str]] = defaultdict(set)
+        self._users: dict[str, dict[str, pb.Task]] = defaultdict(dict)
+        """Network id -> its tasks, by id."""
+        self._removing_former = asyncio.Lock()
+        self.offer_changed: Callable[[], None] = lambda: None
+        """Called when a network was added to `offered`, or one of them was created."""
 
     def use(self, task: pb.Task) -> None:
         """Records that the task's networks are in use, because its container exists."""
         for attachment in _attachments(task):
-            self._users[attachment.network.id].add(task.id)
+            self._users[attachment.network.id][task.id] = task
+
+    def tasks(self) -> Collection[pb.Task]:
+        """Those that use networks."""
+        return {task.id: task for users in self._users.values() for task in users.values()}.values()
+
+    def overlay_addresses(self, task: pb.Task) -> list[tuple[str, str]]:
+        """The task's networks across nodes, by id, each with its IPv4 address there."""
+        on_overlays = (each for each in self._needed(task) if not networks.is_node_local(each.network))
+        return [(each.network.id, _address(each, 4)) for each in on_overlays]
 
     def _needed(self, task: pb.Task) -> list[pb.NetworkAttachment]:
         """The networks of the task's container; if none, it gets the engine's default network."""
@@ -110,11 +139,62 @@ class EngineNetworks:
         for network_id in await self._made():
             await self._let_go(network_id)
 
+    async def leave(self) -> None:
+        """Removes all networks of the swarm. As in Docker, containers that still run are disconnected."""
+        self.offered = {}
+        for entry in await self._labelled(NETWORK_LABEL):
+            await self._evict(entry)
+
+    async def remove_former(self) -> None:
+        """Removes the tasks and networks that the engine has of this host's earlier node ids.
+
+        Several nodes may share an engine, but only one of them has overlay networks. So overlays of another
+        owner show that this node has taken its place.
+        """
+        if self.why_no_overlays:
+            return
+        async with self._removing_former:
+            listed = await self._engine.call(APIClient.networks, filters={"label": [NETWORK_LABEL]})
+            overlays = (each for each in listed if each.get("Driver") == networks.ENGINE_DRIVER)
+            for owner in {_owner_of(each) for each in overlays} - {self._owner, ""}:
+                filters = {"label": [f"{OWNER_LABEL}={owner}"]}
+                tasks = await self._engine.call(APIClient.containers, all=True, filters=filters)
+                await asyncio.gather(*(self._remove_container(each["Id"]) for each in tasks))
+                for entry in listed:
+                    if _owner_of(entry) == owner:
+                        await self._evict(entry)
+                _log.info("removed the tasks and networks of an earlier node on this host", node=owner)
+
+    async def _remove_container(self, container: str) -> None:
+        """Its volumes stay."""
+        try:
+            await self._engine.call_unless_done(APIClient.stop, container)
+            await self._engine.call_unless_done(APIClient.remove_container, container, force=True)
+        except EngineRefused as error:
+            _log.warning("cannot remove a task of an earlier node", container=container, error=str(error))
+
+    async def _evict(self, entry: Json) -> None:
+        """Removes a network together with the endpoints on it."""
+        for container, endpoint in (await self._containers_on(entry["Name"])).items():
+            # An endpoint whose container is gone is known by its name only.
+            name = endpoint.get("Name") or container
+            with suppress(EngineRefused):
+                await self._engine.call(
+                    APIClient.disconnect_container_from_network, name, entry["Name"], force=True
+                )
+                _log.info("disconnected a container", container=name, network=entry["Name"])
+        await self._remove_entry(entry)
+
+    async def offered_ids(self) -> dict[str, str]:
+        """The engine's names and ids of the `offered` networks that it has."""
+        found = await self._labelled(NETWORK_LABEL)
+        return {each["Name"]: each["Id"] for each in found if each["Labels"][NETWORK_LABEL] in self.offered}
+
     async def _let_go(self, network_id: str, task_id: str = "") -> None:
         """Removes the network unless another task uses it, or guests may."""
         async with self._locks[network_id]:
             users = self._users[network_id]
-            users.discard(task_id)
+            users.pop(task_id, None)
             if not users:
                 del self._users[network_id]
                 if network_id not in self.offered:
@@ -153,16 +233,7 @@ class EngineNetworks:
         connected = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
         for endpoint in endpoints:
             if endpoint.network not in connected:
-                addresses = endpoint.settings.get("IPAMConfig", {})
-                await self._engine.call(
-                    APIClient.connect_container_to_network,
-                    container,
-                    endpoint.network,
-                    ipv4_address=addresses.get("IPv4Address"),
-                    ipv6_address=addresses.get("IPv6Address"),
-                    aliases=endpoint.settings.get("Aliases"),
-                    driver_opt=endpoint.settings.get("DriverOpts"),
-                )
+                await self._engine.call(connect_container, container, endpoint.network, endpoint.settings)
 
     async def host_address(self, container: str) -> str:
         """The address at which this host reaches a container that is only on overlays, or ""."""
@@ -217,6 +288,8 @@ class EngineNetworks:
         return list(await self._engine.call(APIClient.networks, filters=filters))
 
     async def _create(self, network: pb.Network) -> str:
+        # First, since they may have its name and its subnet.
+        await self.remove_former()
         name = network.spec.name
         taken = await self._engine.call(APIClient.networks, names=[name])
         if any(each["Name"] == name for each in taken):
@@ -228,14 +301,31 @@ class EngineNetworks:
         except EngineRefused as error:
             if "overlaps" not in str(error):
                 raise
-            # The other network may be one that the cluster has removed and only stopped containers still
-            # refer to. The engine refuses to remove networks with running containers.
-            for network_id in await self._made():
-                if network_id != network.id:
-                    await self._remove(network_id)
+            await self._make_room(network, error)
             await self._engine.call(APIClient.create_network, name, labels=labels, **config)
         _log.info("network made", network=name)
+        if network.id in self.offered:
+            self.offer_changed()
         return name
+
+    async def _make_room(self, network: pb.Network, refusal: EngineRefused) -> None:
+        """Removes the networks that have this one's subnet, if they are left over. Else names them."""
+        wanted = [ipaddress.ip_network(each.subnet) for each in networks.ipam_configs(network) if each.subnet]
+        for entry in await self._engine.call(APIClient.networks):
+            shared = [each for each in subnets_of(entry) if any(networks.overlap(each, w) for w in wanted)]
+            if not shared:
+                continue
+            # The cluster has removed it, and only stopped containers still refer to it: the engine refuses
+            # to remove networks with running containers.
+            network_id = (entry.get("Labels") or {}).get(NETWORK_LABEL)
+            is_left_over = network_id and _owner_of(entry) == self._owner and network_id not in self.offered
+            if not is_left_over or not await self._remove_entry(entry):
+                raise EngineRefused(
+                    refusal.status,
+                    f"{refusal}: network {network.spec.name} overlaps the engine's network {entry['Name']} "
+                    f"({shared[0]}); remove that on this node with docker network rm, or create "
+                    f"{network.spec.name} again with another --subnet",
+                ) from refusal
 
     async def _made(self) -> list[str]:
         """The cluster networks that the engine has, by id."""
@@ -244,8 +334,9 @@ class EngineNetworks:
     async def _remove(self, network_id: str) -> bool:
         """Removes the network from the engine; returns whether it is gone."""
         found = await self._entry(network_id)
-        if found is None:
-            return True
+        return found is None or await self._remove_entry(found)
+
+    async def _remove_entry(self, found: Json) -> bool:
         try:
             await self._engine.call(APIClient.remove_network, found["Name"])
         except EngineRefused as error:
@@ -253,6 +344,10 @@ class EngineNetworks:
             _log.info("network not removed", network=found["Name"], reason=str(error))
             return error.status == 404
         return True
+
+
+def _owner_of(entry: Json) -> str:
+    return str((entry.get("Labels") or {}).get(OWNER_LABEL, ""))
 
 
 def _attachments(task: pb.Task) -> list[pb.NetworkAttachment]:

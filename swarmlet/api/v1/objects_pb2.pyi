@@ -535,6 +535,7 @@ class EngineDescription(_message.Message):
     WITHOUT_ENCRYPTION_FIELD_NUMBER: _builtins.int
     OVERLAY_KEY_FIELD_NUMBER: _builtins.int
     WORN_OVERLAY_KEY_FIELD_NUMBER: _builtins.int
+    SUBNETS_FIELD_NUMBER: _builtins.int
     engine_version: _builtins.str
     runtime: _builtins.str
     """Which runtime::Runtime runs the tasks: "docker", "process" or "simulated"."""
@@ -554,6 +555,10 @@ class EngineDescription(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def plugins(self) -> _containers.RepeatedCompositeFieldContainer[Global___PluginDescription]: ...
+    @_builtins.property
+    def subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IPv4 subnets that the host has routes to, or that networks of its engine have. New overlays avoid them."""
+
     def __init__(
         self,
         *,
@@ -566,10 +571,11 @@ class EngineDescription(_message.Message):
         without_encryption: _builtins.str = ...,
         overlay_key: _builtins.int = ...,
         worn_overlay_key: _builtins.int = ...,
+        subnets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "engine_version", b"engine_version", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "engine_version", b"engine_version", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

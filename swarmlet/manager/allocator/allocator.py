@@ -334,7 +334,7 @@ def _allocate_network(tx: Transaction, network_id: str) -> None:
     present = (tx.get(pb.Network, other.id) for other in tx.view.networks if other.id != network_id)
     try:
         others = [other for other in present if other is not None]
-        tx.update(allocated_network(network, others, tx.view.cluster()))
+        tx.update(allocated_network(network, others, tx.view.cluster(), tx.view.nodes))
     except AllocationError:
         # The network is planned again, because another one was allocated meanwhile.
         return

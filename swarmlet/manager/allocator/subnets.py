@@ -1,9 +1,9 @@
 """What a network gets before tasks can be on it: a VXLAN id, and subnets with their gateways.
 
 Called by the allocator. Subnets that the user left open come from the cluster's pools,
-the lowest free one; the ingress network gets a larger one, from the end of the first
-pool, because every published task of the cluster has an address on it. IPv6 subnets
-come from a prefix of the cluster's own (RFC 4193).
+the lowest free one that no node uses itself; the ingress network gets a larger one, from the
+end of the first pool, because every published task of the cluster has an address on it.
+IPv6 subnets come from a prefix of the cluster's own (RFC 4193).
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ NO_IPV4_SUBNET = (
 
 
 def allocated_network(
-    network: pb.Network, others: Collection[pb.Network], cluster: pb.Cluster | None
+    network: pb.Network,
+    others: Collection[pb.Network],
+    cluster: pb.Cluster | None,
+    nodes: Iterable[pb.Node] = (),
 ) -> pb.Network:
     """A copy of the network with its VXLAN id and subnets. Raises AllocationError."""
     cluster = cluster or pb.Cluster()
@@ -53,7 +56,7 @@ def allocated_network(
     families = {subnet.version for subnet in asked_for}
     used.extend(asked_for)
     if 4 not in families:
-        _add(changed, _free_ipv4(network, used, cluster), used)
+        _add(changed, _free_ipv4(network, used, cluster, networks.host_subnets(nodes)), used)
     for config in given:
         changed.ipam_options.configs.add().CopyFrom(config)
     if network.spec.ipv6_enabled and 6 not in families:
@@ -88,7 +91,18 @@ def _free_vni(others: Iterable[pb.Network]) -> int:
     return free
 
 
-def _free_ipv4(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork:
+def _free_ipv4(
+    network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster, of_hosts: Collection[IPNetwork]
+) -> IPNetwork:
+    """If the hosts' subnets leave no room, the largest give way first: a VPN may route a whole pool."""
+    for shortest in [*sorted({each.prefixlen for each in of_hosts}), 33]:
+        avoided = [*used, *(each for each in of_hosts if each.prefixlen >= shortest)]
+        if (found := _first_free(network, avoided, cluster)) is not None:
+            return found
+    raise AllocationError(NO_IPV4_SUBNET)
+
+
+def _first_free(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork | None:
     size = cluster.subnet_size or networks.DEFAULT_SUBNET_SIZE
     texts = cluster.default_addr_pool or [networks.DEFAULT_ADDRESS_POOL]
     pools = [ipaddress.ip_network(text) for text in texts]
@@ -97,11 +111,7 @@ def _free_ipv4(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) 
         last_one = ipaddress.ip_network((int(pools[0].broadcast_address), large), strict=False)
         if not any(networks.overlap(last_one, other) for other in used):
             return last_one
-    for pool in pools:
-        found = free_subnet(pool, size, used)
-        if found is not None:
-            return found
-    raise AllocationError(NO_IPV4_SUBNET)
+    return next((found for pool in pools if (found := free_subnet(pool, size, used)) is not None), None)
 
 
 def _free_ipv6(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork:

@@ -61,6 +61,14 @@ class Names:
         return Names(f"swi-{short}", _NAMESPACES / f"swl-{owner}-ingress")
 
 
+def owners_here() -> list[str]:
+    """The owners whose ingress is linked to the calling thread's namespace. Blocking."""
+    named = (
+        path.name.removeprefix("swl-").removesuffix("-ingress") for path in _NAMESPACES.glob("swl-*-ingress")
+    )
+    return [owner for owner in named if _index(Names.of(owner).link) is not None]
+
+
 class HostSide:
     def __init__(self, names: Names, guard: Sequence[str] = ()) -> None:
         """`guard`: as for `portbackend.PortBackend`."""

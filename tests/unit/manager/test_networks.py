@@ -56,6 +56,23 @@ def test_networks_go_by_the_port_that_the_swarm_was_made_with(given, port) -> No
     assert networks.vxlan_port(found) == port
 
 
+@pytest.mark.parametrize(
+    ("of_hosts", "chosen"),
+    [
+        (["10.0.0.0/24", "10.0.1.128/25", "not a subnet"], "10.0.2.0/24"),
+        (["10.0.0.0/16"], "10.1.0.0/24"),
+        (["0.0.0.0/1", "10.0.0.0/8", "10.0.0.0/24"], "10.0.1.0/24"),
+        (["10.0.0.0/9", "10.128.0.0/9"], "10.0.0.0/24"),
+    ],
+)
+def test_subnets_of_hosts_are_avoided_as_far_as_that_leaves_one(of_hosts, chosen) -> None:
+    nodes = [pb.Node(description={"engine": {"subnets": [each]}}) for each in of_hosts]
+
+    found = allocated_network(an_overlay(), [], pb.Cluster(), nodes)
+
+    assert [config.subnet for config in found.ipam_options.configs] == [chosen]
+
+
 def test_pools_of_the_cluster_are_used_one_after_the_other() -> None:
     with Cluster() as cluster:
 

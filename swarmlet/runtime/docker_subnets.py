@@ -1,0 +1,46 @@
+"""The subnets that this host and its engine use. The swarm's networks must not overlap them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from ipaddress import IPv4Network, ip_network
+from pathlib import Path
+from typing import Any, Final
+
+from swarmlet.api import networks
+from swarmlet.api.networks import IPNetwork
+
+SUBNETS_MAX: Final = 256
+_ROUTES = Path("/proc/self/net/route")
+_ROUTES_BYTES_MAX = 1 << 16
+"""A router may have a million routes."""
+
+
+def routed_subnets() -> frozenset[IPv4Network]:
+    """Where the host has routes to, besides the default route. Blocking."""
+    found = set()
+    with suppress(OSError), _ROUTES.open() as routes:
+        for line in routes.readlines(_ROUTES_BYTES_MAX)[1:]:
+            columns = line.split()
+            address, mask = (int(columns[place], 16).to_bytes(4, sys.byteorder) for place in (1, 7))
+            if length := int.from_bytes(mask).bit_count():
+                found.add(IPv4Network((address, length), strict=False))
+    return frozenset(found)
+
+
+def subnets_of(entry: Mapping[str, Any]) -> list[IPNetwork]:
+    """Of a network in the engine's list."""
+    found = []
+    for config in (entry.get("IPAM") or {}).get("Config") or ():
+        with suppress(ValueError):
+            found.append(ip_network(config.get("Subnet") or "", strict=False))
+    return found
+
+
+def described_subnets(routed: Iterable[IPv4Network], listed: Iterable[Mapping[str, Any]]) -> list[str]:
+    """For the node's description, the largest first. `listed`: the engine's networks."""
+    own = (each for each in listed if each.get("Driver") != networks.ENGINE_DRIVER)
+    found = {*routed, *(subnet for each in own for subnet in subnets_of(each) if subnet.version == 4)}
+    return [str(each) for each in sorted(found, key=lambda each: (each.prefixlen, str(each)))[:SUBNETS_MAX]]
