@@ -120,6 +120,9 @@ class SimulatedRuntime:
         running = len(self.running_task_ids())
         return [pb.DiskUsageKind(type="Containers", total=len(self._tasks), active=running)]
 
+    async def disk_space(self) -> pb.Disk | None:
+        return None
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         return pb.NodePruned()
 

@@ -167,6 +167,24 @@ tests:
                 The daemon's state is there. A manager that cannot write its log stops, so that it
                 never forgets what it promised.
 
+  - name: the engine's disk is nearly full
+    interval: 1m
+    input_series:
+      - series: swarmlet_engine_disk_free_bytes{job="swarmlet", instance="a"}
+        values: 15 5x9
+      - series: swarmlet_engine_disk_size_bytes{job="swarmlet", instance="a"}
+        values: 100x10
+    alert_rule_test:
+      - alertname: SwarmletEngineDiskNearlyFull
+        eval_time: 5m
+      - alertname: SwarmletEngineDiskNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: swarmlet, instance: a}
+            exp_annotations:
+              summary: The engine on a has 5% of its disk left
+              description: The node gets new tasks last. "swarmlet system df --verbose" shows what takes the space.
+
   - name: somebody keeps changing a node's networks, and changed another's once
     interval: 1m
     input_series:

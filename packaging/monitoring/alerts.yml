@@ -68,6 +68,15 @@ groups:
             The daemon's state is there. A manager that cannot write its log stops, so that it
             never forgets what it promised.
 
+      - alert: SwarmletEngineDiskNearlyFull
+        expr: swarmlet_engine_disk_free_bytes / swarmlet_engine_disk_size_bytes < 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The engine on {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left
+          description: The node gets new tasks last. "swarmlet system df --verbose" shows what takes the space.
+
       - alert: SwarmletNetworkRepairsRising
         expr: sum by (job, instance, kind) (increase(swarmlet_network_repairs_total[10m])) > 0
         for: 20m

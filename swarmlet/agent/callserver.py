@@ -93,7 +93,8 @@ class CallServer:
                 if not work.call.disk_usage.verbose:
                     for kind in kinds:
                         del kind.items[:]
-                yield pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(kinds=kinds))
+                disk = await self._runtime.disk_space()
+                yield pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(kinds=kinds, disk=disk))
             case "prune":
                 yield pb.AgentAnswer(pruned=await self._runtime.prune(work.call.prune))
             case _:

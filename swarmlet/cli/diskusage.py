@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.disks import used_percent
 from swarmlet.api.ttrpc.blocking import StatusCode
 from swarmlet.cli.client import Client
 from swarmlet.cli.command import BoolFlag, Command
@@ -28,6 +29,7 @@ _HEADERS = {
     "Size": "SIZE",
     "Reclaimable": "RECLAIMABLE",
 }
+_DISK_HEADERS = {"DiskSize": "DISK SIZE", "DiskFree": "FREE", "DiskUsed": "USED"}
 
 _VERBOSE = {
     "Images": {
@@ -87,13 +89,16 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
     hosts = hostnames(client)
     # By node: if the leader is lost, the next one asks all of them again.
     answers = {answer.node_id: answer for answer in client.stream(client.control.DiskUsage, lambda: request)}
-    found = [(hosts.get(node_id, node_id), kind) for node_id in answers for kind in answers[node_id].kinds]
-    found.sort(key=lambda each: each[0])
+    nodes = sorted(((hosts.get(i, i), answer) for i, answer in answers.items()), key=lambda each: each[0])
+    disks = [{"Node": name, **_disk_row(node.disk)} for name, node in nodes if node.disk.size_bytes]
     if verbose:
-        _write_items(found)
+        _write_items([(name, kind) for name, node in nodes for kind in node.kinds])
     else:
-        rows = [_row(hostname, kind) for hostname, kind in found]
-        write_rows(rows, _HEADERS, template=template)
+        rows = [_row(name, kind) | _disk_row(node.disk) for name, node in nodes for kind in node.kinds]
+        write_rows(rows, _HEADERS | _DISK_HEADERS, _HEADERS, template=template)
+    if disks and not template:
+        click.echo("Disk space:\n" if verbose else "")
+        write_rows(disks, {"Node": "NODE", **_DISK_HEADERS})
     fail_with(
         [
             f"no disk usage of node {hosts.get(node_id, node_id)}: {answer.error}"
@@ -135,6 +140,16 @@ def _item_row(hostname: str, item: pb.DiskUsageItem, now: datetime) -> dict[str,
         "UniqueSize": format_size(item.size_bytes - item.shared_bytes),
         "Uses": str(item.uses),
         "Shared": str(item.shared).lower(),
+    }
+
+
+def _disk_row(disk: pb.Disk) -> dict[str, str]:
+    if not disk.size_bytes:
+        return dict.fromkeys(_DISK_HEADERS, "")
+    return {
+        "DiskSize": format_size(disk.size_bytes),
+        "DiskFree": format_size(disk.free_bytes),
+        "DiskUsed": f"{used_percent(disk):.0f}%",
     }
 
 

@@ -294,6 +294,7 @@ def _node(node: pb.Node) -> str:
         "Resources:",
         f" CPUs:\t\t\t{description.resources.nano_cpus // _NANO}",
         f" Memory:\t\t{format_bytes(description.resources.memory_bytes)}",
+        *_disk(description.disk),
         *(["Plugins:"] if plugins else []),
         *(f" {kind}:\t\t{', '.join(plugins[kind])}" for kind in sorted(plugins)),
         f"Engine Version:\t\t{engine.engine_version}",
@@ -313,6 +314,12 @@ def _node(node: pb.Node) -> str:
         lines += ["TLS Info:", " TrustRoot:", *tls.trust_root.split("\n")]
         lines += [f" Issuer Subject:\t{subject}", f" Issuer Public Key:\t{key}"]
     return _joined(lines)
+
+
+def _disk(disk: pb.Disk) -> Iterator[str]:
+    if disk.size_bytes:
+        note = " (nearly full: gets new tasks last)" if disk.nearly_full else ""
+        yield f" Disk:\t\t\t{format_bytes(disk.free_bytes)} free of {format_bytes(disk.size_bytes)}{note}"
 
 
 def _manager_status(node: pb.Node) -> Iterator[str]:

@@ -19,7 +19,14 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.swarm_ca import ca, read_root
 from swarmlet.cli.swarm_lock import get_unlock_key, how_to_unlock, unlock, unlock_key
-from swarmlet.cli.values import DURATION, parse_int, parse_positive_duration, parse_uint, parse_uint32
+from swarmlet.cli.values import (
+    DURATION,
+    parse_int,
+    parse_percent,
+    parse_positive_duration,
+    parse_uint,
+    parse_uint32,
+)
 
 MEMBERSHIP_SECONDS = 60.0
 """The timeout for creating a swarm on a slow host, and for joining one: neither is retried."""
@@ -27,6 +34,7 @@ TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
 
 _DURATION = Flag("duration", parse_positive_duration, DURATION)
 _INT = Flag("int", parse_int)
+_PERCENT = Flag("percent", parse_percent)
 _UINT = Flag("uint", parse_uint)
 _UINT32 = Flag("uint", parse_uint32)
 
@@ -218,6 +226,17 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @BoolFlag.option("--autolock", default=None, help="Change manager autolocking setting (true|false)")
 @click.option("--cert-expiry", type=_DURATION, help="Validity period of node certificates")
 @click.option("--dispatcher-heartbeat", type=_DURATION, help="Dispatcher heartbeat period")
+@click.option(
+    "--image-cleanup",
+    type=click.Choice(["on", "off"]),
+    help="Remove unused images from nodes whose disk fills up (default on)",
+)
+@click.option(
+    "--image-cleanup-high", type=_PERCENT, help="Disk usage above which images are removed (default 85)"
+)
+@click.option(
+    "--image-cleanup-low", type=_PERCENT, help="Disk usage down to which images are removed (default 80)"
+)
 @click.option("--task-history-limit", type=_INT, help="Task history retention limit")
 @click.option("--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots")
 @click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
@@ -255,6 +274,10 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
         set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
         set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
+        if given["image_cleanup"] is not None:
+            spec.image_cleanup.disabled = given["image_cleanup"] == "off"
+        percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
+        set_given(spec.image_cleanup, given, percents)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
 

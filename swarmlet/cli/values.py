@@ -53,6 +53,12 @@ def format_size(size: int, digits: int = 4) -> str:
     return f"{value:.{digits}g}EB"
 
 
+def parse_percent(text: str) -> int:
+    if not re.fullmatch(r"[1-9][0-9]?%?", text):
+        raise ValueError("must be a percentage from 1 to 99")
+    return int(text.removesuffix("%"))
+
+
 def parse_uint(text: str) -> int:
     """A number from 0 to 2^64-1."""
     if not re.fullmatch(r"[0-9]+", text):

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
+from swarmlet.api.disks import validate_cleanup
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.provided import provided_root
@@ -87,6 +88,7 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
         )
     if spec.dispatcher.heartbeat_period_ns < 0:
         raise InvalidArgument("heartbeat time period cannot be a negative duration")
+    validate_cleanup(spec.image_cleanup)
     validate_allowed(list(spec.allowed_privileges))
     if spec.name != CLUSTER_NAME:
         raise InvalidArgument("modification of cluster name is not allowed")

@@ -159,4 +159,7 @@ class Picture:
         managers = problems.manager_problems(self.standing, names, {found.id for found in down})
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
-        return problems.sorted_problems([*managers, *down, *volumes, *self._service_problems.values()])
+        disks = filter(None, map(problems.disk_problem, nodes.values()))
+        return problems.sorted_problems(
+            [*managers, *down, *disks, *volumes, *self._service_problems.values()]
+        )

@@ -26,6 +26,7 @@ ROLLBACK_SECONDS: Final = 24 * 3600.0
 SUSPECT_SECONDS: Final = 3600.0
 """How long after its end an update is blamed for tasks that fail."""
 _FAILURES_MIN: Final = 3
+_DISK_CRITICAL_PERCENT: Final = 3
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 _FAILED: Final = frozenset({"failed", "rejected"})
@@ -73,7 +74,7 @@ class Health:
 class Problem:
     severity: str
     kind: str
-    """One of "majority", "manager", "node", "volume" and "service"."""
+    """One of "majority", "manager", "node", "disk", "volume" and "service"."""
     id: str
     title: str
     reason: str = ""
@@ -211,6 +212,21 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
     )
 
 
+def disk_problem(node: Row) -> Problem | None:
+    disk = node["disk"]
+    if node["state"] != "ready" or not disk["nearlyFull"]:
+        return None
+    free_percent = 100 * disk["free"] / max(disk["size"], 1)
+    return Problem(
+        CRITICAL if free_percent < _DISK_CRITICAL_PERCENT else WARNING,
+        "disk",
+        node["id"],
+        f"The disk of {node['name']} is nearly full",
+        f"About {free_percent:.0f} % is free. The node gets new tasks last.",
+        advice='"swarmlet system df --verbose" shows what takes the space.',
+    )
+
+
 def manager_problems(standing: Row, names: dict[str, str], covered: Collection[str]) -> Iterable[Problem]:
     """Problems of the group of managers; nodes in `covered` are reported elsewhere."""
     managers = standing["managers"]
@@ -240,5 +256,5 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
     """Worst first, and among equals the newest."""
-    order = {"majority": 0, "node": 1, "manager": 2, "volume": 3, "service": 4}
+    order = {"majority": 0, "node": 1, "manager": 2, "disk": 3, "volume": 4, "service": 5}
     return sorted(problems, key=lambda p: (_SEVERITIES.index(p.severity), order[p.kind], -p.since, p.title))

@@ -25,7 +25,7 @@ def seconds(time: Timestamp) -> float:
 
 
 def node_row(node: pb.Node) -> Row:
-    described = node.description
+    described, disk = node.description, node.description.disk
     return {
         "id": node.id,
         "name": node.spec.name or described.hostname or node.id,
@@ -37,6 +37,7 @@ def node_row(node: pb.Node) -> Row:
         "since": seconds(node.updated_at),
         "cpus": described.resources.nano_cpus / 1e9,
         "memory": described.resources.memory_bytes,
+        "disk": {"size": disk.size_bytes, "free": disk.free_bytes, "nearlyFull": disk.nearly_full},
         "runtime": described.engine.runtime,
         "engine": described.engine.engine_version,
         "version": described.swarmlet_version,

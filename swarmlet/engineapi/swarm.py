@@ -35,6 +35,8 @@ async def update(request: web.Request) -> web.Response:
     asked.spec.allowed_privileges[:] = current.allowed_privileges
     asked.spec.orchestration.rebalance = current.orchestration.rebalance
     asked.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
+    if current.HasField("image_cleanup") and not asked.spec.HasField("image_cleanup"):
+        asked.spec.image_cleanup.CopyFrom(current.image_cleanup)
     await control.update_cluster(asked)
     return done()
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarmlet.agent.journal import FileJournal
 from swarmlet.api import pb, taskstate
@@ -21,6 +23,9 @@ from swarmlet.runtime.base import Runtime
 from swarmlet.runtime.docker_socket import ApiSockets
 from swarmlet.runtime.engine_address import engine_url, socket_path
 from swarmlet.runtime.process import ProcessRuntime
+
+if TYPE_CHECKING:
+    from swarmlet.runtime.docker_cleanup import ImageCleanup
 
 LAB_MARKERS = ("SWARMLET_LAB", "SWARMLET_LAB_NODE")
 """Environment variables by which a lab finds every process of a node."""
@@ -105,6 +110,17 @@ def make_runtime(
         return runtime
     markers = {name: os.environ[name] for name in LAB_MARKERS if name in os.environ}
     return ProcessRuntime(directory, owner=owner, hostname=hostname, environment=markers)
+
+
+def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], None]) -> ImageCleanup | None:
+    """Has the runtime watch its engine's disk until it is closed; None if it has no engine."""
+    if runtime.name != "docker":
+        return None
+    from swarmlet.runtime.docker import DockerRuntime
+
+    assert isinstance(runtime, DockerRuntime)
+    runtime.watch_disk(state.worker / "images.json", disk_changed)
+    return runtime.cleanup
 
 
 def sentence(choice: RuntimeChoice) -> str:

@@ -35,6 +35,7 @@ from swarmlet.node.cautions import containers_left_warning, no_answer, way_back
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.identities import IdentityKeeper
 from swarmlet.node.networks import network_of, remembered_tables
+from swarmlet.node.runtimes import start_cleanup
 from swarmlet.node.statedir import Membership, StateDir
 from swarmlet.node.vault import Vault
 from swarmlet.runtime.base import Runtime, Usage
@@ -127,6 +128,8 @@ class SwarmNode:
             now=now,
             rng=rng,
         )
+        self.image_cleanup = start_cleanup(runtime, state, self.agent.describe_again)
+        self.disk_space = runtime.disk_space
 
     @property
     def identity(self) -> Identity:
@@ -479,6 +482,8 @@ class SwarmNode:
     def _session_changed(self, info: pb.SessionInfo) -> None:
         """Handles the leader's information about this node, at the start of a session and after changes."""
         self._keeper.follow(info)
+        if self.image_cleanup is not None and info.HasField("image_cleanup"):
+            self.image_cleanup.configure(info.image_cleanup)
         self._leader_generation = info.generation
         self._has_had_session.set()
         wanted = info.node.spec.role

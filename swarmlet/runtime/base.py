@@ -197,6 +197,9 @@ class Runtime(Protocol):
     async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
         """Every item that this node stores for tasks, used or not. Raises SwarmletError."""
 
+    async def disk_space(self) -> pb.Disk | None:
+        """The present state of the engine's disk; None without one. Raises SwarmletError."""
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes items that no task uses. Raises SwarmletError."""
 

@@ -14,6 +14,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 import structlog
@@ -89,6 +91,11 @@ class DockerRuntime(Containers):
         """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
         self._background.begin(self._inventory.follow(changed))
 
+    def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
+        """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
+        self.cleanup.load(records)
+        self._background.begin(self.cleanup.run(changed))
+
     async def describe(self) -> pb.NodeDescription:
         """Raises EngineUnavailable."""
         info = await self.engine.call(APIClient.info)
@@ -109,6 +116,7 @@ class DockerRuntime(Containers):
                 generic_resources=told_by_engine(info.get("GenericResources") or ()),
             ),
             volumes=await self._inventory.current(),
+            disk=self.disk.reported,
             engine=pb.EngineDescription(
                 engine_version=info["ServerVersion"],
                 labels=dict(label.partition("=")[::2] for label in info.get("Labels") or ()),
@@ -160,6 +168,9 @@ class DockerRuntime(Containers):
         """Everything that the engine stores: images and volumes do not belong to a single user."""
         return await docker_usage.disk_usage(self.engine)
 
+    async def disk_space(self) -> pb.Disk | None:
+        return await self.disk.measure()
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         return await docker_usage.prune(self.engine, options)
 
@@ -198,7 +209,8 @@ class DockerController(Controller):
         with _engine_errors(TaskRejected):
             endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
-                container = await self._create(endpoints)
+                with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
+                    container = await self._create(endpoints)
             if len(endpoints) > 1:
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
 
@@ -268,6 +280,10 @@ class DockerController(Controller):
 
     async def release(self) -> None:
         self._resources = replace(self._resources, secrets={}, configs={})
+        container = self._runtime.container(self._task.id)
+        self._runtime.cleanup.task_ended(
+            self._task.id, container.inspected.get("Image", "") if container else ""
+        )
         await asyncio.to_thread(self._runtime.files.remove, self._task.id)
 
     async def remove(self) -> None:
@@ -367,7 +383,8 @@ class DockerController(Controller):
         if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
         pull_auth = self._task.spec.container_spec.pull_auth
-        await self._runtime.images.provide(config["Image"], pull_auth, self._progress)
+        pull = partial(self._runtime.images.provide, config["Image"], pull_auth, self._progress)
+        await self._runtime.cleanup.provide(self._task.service_id, config["Image"], pull)
         try:
             return await self._act(self._created(config))
         except EngineRefused as error:
@@ -378,6 +395,7 @@ class DockerController(Controller):
 
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
+        config = await self._runtime.log_limit.applied_to(config)
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
         except EngineUnavailable:

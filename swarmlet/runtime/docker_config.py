@@ -17,6 +17,7 @@ from swarmlet.runtime.task_files import TaskFile
 from swarmlet.runtime.variables import task_variables
 
 OWNER_LABEL: Final = "io.swarmlet.owner"
+SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
 TASK_ID_LABEL: Final = "com.docker.swarm.task.id"
 
 Json = dict[str, Any]
@@ -77,7 +78,7 @@ def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
         TASK_ID_LABEL: task.id,
         "com.docker.swarm.task.name": container_name(task),
         "com.docker.swarm.node.id": task.node_id,
-        "com.docker.swarm.service.id": task.service_id,
+        SERVICE_ID_LABEL: task.service_id,
         "com.docker.swarm.service.name": task.service_name,
         OWNER_LABEL: owner,
     }

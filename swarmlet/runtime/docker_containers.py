@@ -17,10 +17,13 @@ from docker import APIClient
 
 from swarmlet.api.background import Background
 from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime.docker_cleanup import ImageCleanup
 from swarmlet.runtime.docker_config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker_disk import EngineDisk
 from swarmlet.runtime.docker_engine import Engine
 from swarmlet.runtime.docker_images import Images
 from swarmlet.runtime.docker_info import Confinement, confinement_of
+from swarmlet.runtime.docker_loglimit import LogLimit
 from swarmlet.runtime.docker_networks import EngineNetworks
 from swarmlet.runtime.docker_socket import ApiSockets
 from swarmlet.runtime.life import Life
@@ -87,6 +90,9 @@ class Containers:
         self.networks = EngineNetworks(self.engine, owner)
         self.files = TaskFiles(owner)
         self.images = Images(self.engine)
+        self.disk = EngineDisk(self._described)
+        self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)
+        self.log_limit = LogLimit(self.engine, owner)
         self._containers: dict[str, Container] = {}
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
@@ -150,6 +156,7 @@ class Containers:
             container.vanished()
         await asyncio.to_thread(self.files.remove, task_id)
         self._containers.pop(task_id, None)
+        self.cleanup.ended_tasks.discard(task_id)
 
     async def end_for_good(self, container: Container) -> None:
         """Kills the container if it runs, and bars later starts. Raises EngineUnavailable, EngineRefused."""
@@ -219,6 +226,7 @@ class Containers:
 
     def _on_connected(self, is_there: bool) -> None:
         self.engine_changed()
+        self.log_limit.engine_changed()
         if self._refreshing is not None:
             self._refreshing.cancel()
         if is_there:

@@ -136,6 +136,9 @@ class ProcessRuntime:
         """Only files written by tasks: there are no images."""
         return await self.in_thread(self._disk_usage)
 
+    async def disk_space(self) -> pb.Disk | None:
+        return None
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes nothing: everything stored here belongs to a task."""
         return pb.NodePruned()

@@ -114,7 +114,7 @@ def serve_metrics(lab: Commands, node: str, address: str) -> None:
 
 def _kernels_part(lab: Commands) -> set[By]:
     balancer = lab.swarmlet("node", "inspect", "--pretty", "manager1").partition("Balancer:")[2].split()[0]
-    return {By.KERNEL, By.IPVS} if balancer == "ipvs" else {By.KERNEL}
+    return {By.ENGINE, By.KERNEL, By.IPVS} if balancer == "ipvs" else {By.ENGINE, By.KERNEL}
 
 
 def _connections(ask: Ask) -> float:
@@ -134,7 +134,7 @@ def _answers(url: str) -> bool:
 
 def _names() -> set[str]:
     """Of what is told on any machine: in this lab, the daemons publish ports themselves."""
-    told = (metric for metric in all_metrics() if metric.by not in (By.KERNEL, By.IPVS))
+    told = (metric for metric in all_metrics() if metric.by not in (By.ENGINE, By.KERNEL, By.IPVS))
     return {m.name + ("_bucket" if m.kind is Kind.HISTOGRAM else "") for m in told}
 
 

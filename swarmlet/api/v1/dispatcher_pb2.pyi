@@ -370,6 +370,7 @@ class SessionInfo(_message.Message):
     MEASURED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     MEASURE_INTERVAL_NS_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
+    IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
     heartbeat_period_ns: _builtins.int
     trusted_roots_pem: _builtins.bytes
@@ -394,6 +395,10 @@ class SessionInfo(_message.Message):
     def measured_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Whose tasks' use of processors is to be reported."""
 
+    @_builtins.property
+    def image_cleanup(self) -> _specs_pb2.ImageCleanup:
+        """Absent from leaders that do not know it: the node keeps the settings that it has."""
+
     def __init__(
         self,
         *,
@@ -406,11 +411,12 @@ class SessionInfo(_message.Message):
         measured_service_ids: _abc.Iterable[_builtins.str] | None = ...,
         measure_interval_ns: _builtins.int = ...,
         leader_address: _builtins.str = ...,
+        image_cleanup: _specs_pb2.ImageCleanup | None = ...,
         transport: Global___SessionTransport.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image_cleanup", b"image_cleanup", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -678,6 +678,34 @@ class Departure(_message.Message):
 Global___Departure: _TypeAlias = Departure  # noqa: Y015
 
 @_typing.final
+class Disk(_message.Message):
+    """The file system of an engine's data directory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    NEARLY_FULL_FIELD_NUMBER: _builtins.int
+    size_bytes: _builtins.int
+    free_bytes: _builtins.int
+    nearly_full: _builtins.bool
+    """The node gets new tasks last."""
+    def __init__(
+        self,
+        *,
+        size_bytes: _builtins.int = ...,
+        free_bytes: _builtins.int = ...,
+        nearly_full: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["free_bytes", b"free_bytes", "nearly_full", b"nearly_full", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Disk: _TypeAlias = Disk  # noqa: Y015
+
+@_typing.final
 class NodeDescription(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -688,6 +716,7 @@ class NodeDescription(_message.Message):
     TLS_INFO_FIELD_NUMBER: _builtins.int
     GUESTS_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
     SWARMLET_VERSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
@@ -708,6 +737,10 @@ class NodeDescription(_message.Message):
     @_builtins.property
     def volumes(self) -> Global___VolumeInventory: ...
     @_builtins.property
+    def disk(self) -> Global___Disk:
+        """Updated only after a change of some size. Absent on nodes without an engine."""
+
+    @_builtins.property
     def departure(self) -> Global___Departure: ...
     def __init__(
         self,
@@ -719,13 +752,14 @@ class NodeDescription(_message.Message):
         tls_info: Global___TLSInfo | None = ...,
         guests: _abc.Iterable[Global___Guest] | None = ...,
         volumes: Global___VolumeInventory | None = ...,
+        disk: Global___Disk | None = ...,
         swarmlet_version: _builtins.str = ...,
         feature_level: _builtins.int = ...,
         departure: Global___Departure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

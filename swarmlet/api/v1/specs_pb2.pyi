@@ -2310,6 +2310,35 @@ class TaskDefaults(_message.Message):
 Global___TaskDefaults: _TypeAlias = TaskDefaults  # noqa: Y015
 
 @_typing.final
+class ImageCleanup(_message.Message):
+    """When nodes remove images that they have pulled, by how full the engine's disk is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISABLED_FIELD_NUMBER: _builtins.int
+    HIGH_PERCENT_FIELD_NUMBER: _builtins.int
+    LOW_PERCENT_FIELD_NUMBER: _builtins.int
+    disabled: _builtins.bool
+    high_percent: _builtins.int
+    """Above this they start; 0 is 85."""
+    low_percent: _builtins.int
+    """At this they stop; 0 is 80."""
+    def __init__(
+        self,
+        *,
+        disabled: _builtins.bool = ...,
+        high_percent: _builtins.int = ...,
+        low_percent: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "high_percent", b"high_percent", "low_percent", b"low_percent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageCleanup: _TypeAlias = ImageCleanup  # noqa: Y015
+
+@_typing.final
 class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2342,6 +2371,7 @@ class ClusterSpec(_message.Message):
     TASK_DEFAULTS_FIELD_NUMBER: _builtins.int
     ENCRYPTION_CONFIG_FIELD_NUMBER: _builtins.int
     ALLOWED_PRIVILEGES_FIELD_NUMBER: _builtins.int
+    IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -2361,6 +2391,8 @@ class ClusterSpec(_message.Message):
     def allowed_privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Power over hosts that services may ask for: "privileged", "devices", "security-opt"."""
 
+    @_builtins.property
+    def image_cleanup(self) -> Global___ImageCleanup: ...
     def __init__(
         self,
         *,
@@ -2373,10 +2405,11 @@ class ClusterSpec(_message.Message):
         task_defaults: Global___TaskDefaults | None = ...,
         encryption_config: Global___EncryptionConfig | None = ...,
         allowed_privileges: _abc.Iterable[_builtins.str] | None = ...,
+        image_cleanup: Global___ImageCleanup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,6 +44,7 @@ export function NodeList() {
         ["Tasks", running, "n"],
         ["CPU", (row) => use?.nodes[row.id] && html`<${Bar} share=${use.nodes[row.id][0] / 100 / row.cpus} label="${Math.round(use.nodes[row.id][0] / row.cpus)} %" />`, "n wide"],
         ["Memory", (row) => use?.nodes[row.id] && html`<${Bar} share=${use.nodes[row.id][1] / row.memory} label=${bytes(use.nodes[row.id][1])} />`, "n wide"],
+        ["Disk", (row) => row.disk.size > 0 && html`<${Bar} share=${1 - row.disk.free / row.disk.size} label="${bytes(row.disk.free)} free" />`, "n wide"],
         ["Address", (row) => row.address, "wide"],
         ["Version", (row) => row.version, "wide"],
       ]}
@@ -68,6 +69,7 @@ export function Node({ name }) {
       ["Address", row.address],
       ["Processors", row.cpus],
       ["Memory", bytes(row.memory)],
+      ["Disk", row.disk.size > 0 && `${bytes(row.disk.free)} free of ${bytes(row.disk.size)}`],
       ["Platform", row.platform],
       ["Runs tasks as", row.runtime === "docker" ? `containers, Docker ${row.engine}` : row.runtime],
       ["Swarmlet", row.version],

@@ -179,6 +179,7 @@ class Dispatcher:
 
     def _read_everything(self) -> None:
         self._tell_terms()
+        self._tell_info()
         left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
         for node_id in {*self.addresses.node_ids, *(node.id for node in self.store.view.nodes)}:
             self._refresh_address(node_id)
@@ -215,6 +216,8 @@ class Dispatcher:
                         self._tell_info()
                 case pb.Cluster():
                     self._tell_terms()
+                    if change.differs(lambda cluster: cluster.spec.image_cleanup):
+                        self._tell_info()
                     if change.differs(lambda cluster: cluster.overlay_keys):
                         # Nodes are told of the keys with the networks that need them.
                         encrypted = [n.id for n in self.store.view.networks if networks.is_encrypted(n)]
@@ -372,6 +375,7 @@ class Dispatcher:
             heartbeat_period_ns=int(period_seconds * 1e9),
             generation=self._generation(),
             transport=self.transport,
+            image_cleanup=(self.store.view.cluster() or pb.Cluster()).spec.image_cleanup,
             trusted_roots_pem=trusted_roots_pem,
             issuer_public_key=issuer_public_key,
             measured_service_ids=sorted(service.id for service in measured),

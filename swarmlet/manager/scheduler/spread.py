@@ -3,7 +3,7 @@
 Placement preferences make a tree: each level divides the nodes by the value of a label, and a task goes to
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
 service, then the fewest tasks; ties are broken by a hash, always in the same way. Nodes on which the service
-keeps failing come last.
+keeps failing come last, and before them those whose disk is nearly full.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
+from swarmlet.api.volumes import volume_names
 from swarmlet.manager.scheduler.filters import Pipeline
 from swarmlet.manager.scheduler.ledger import Booking, NodeAccount
 
@@ -24,7 +25,7 @@ FAILURES_MAX = 5
 
 NODES_AT_A_TIME = 100
 
-_Rank = tuple[int, int, int, bytes]
+_Rank = tuple[int, bool, int, int, bytes]
 
 
 class Branch:
@@ -74,7 +75,7 @@ class Branch:
 
     def take(self, task: pb.Task, pipeline: Pipeline) -> Booking | None:
         """The best node that still passes, with the task booked on it; None when there is none."""
-        for child in sorted(self._children, key=lambda child: child.tasks):
+        for child in sorted(self._children, key=lambda child: (child._has_only_full_nodes(), child.tasks)):
             booking = child.take(task, pipeline)
             if booking is not None:
                 self.tasks += 1
@@ -94,10 +95,23 @@ class Branch:
     def _rank(self, account: NodeAccount) -> _Rank:
         return (
             self._failures[account.node.id],
+            self._is_nearly_full(account.node),
             self._own_tasks(account),
             account.tasks - self._replaced.get(account.node.id, 0),
             account.tie_breaker,
         )
+
+    def _is_nearly_full(self, node: pb.Node) -> bool:
+        """A full disk is no reason to send a task away from its data."""
+        described = node.description
+        return described.disk.nearly_full and set(volume_names(self._task)).isdisjoint(
+            described.volumes.names
+        )
+
+    def _has_only_full_nodes(self) -> bool:
+        if self._children:
+            return all(child._has_only_full_nodes() for child in self._children)
+        return not self._heap or self._is_nearly_full(self._heap[0][1].node)
 
     def _own_tasks(self, account: NodeAccount) -> int:
         count = account.tasks_by_service.get(self._service_id, 0)

@@ -23,6 +23,7 @@ class By(Enum):
     """Which daemons report a metric."""
 
     NODE = "every node"
+    ENGINE = "nodes with a Docker Engine"
     KERNEL = "nodes whose kernel publishes ports"
     IPVS = "nodes that balance services with IPVS"
     MANAGER = "managers"
@@ -63,6 +64,9 @@ CERTIFICATE_LIFETIME = _gauge(
 )
 DISK_FREE = _gauge("state_disk_free_bytes", By.NODE, "Free space on the disk of the state directory.")
 DISK_SIZE = _gauge("state_disk_size_bytes", By.NODE, "Size of that disk.")
+ENGINE_DISK_FREE = _gauge("engine_disk_free_bytes", By.ENGINE, "Free space on the disk of the node's engine.")
+ENGINE_DISK_SIZE = _gauge("engine_disk_size_bytes", By.ENGINE, "Size of the engine's disk.")
+IMAGES_REMOVED = _counter("images_removed", By.ENGINE, "Images removed to free space on the engine's disk.")
 
 NETWORK_SYNC = _histogram(
     "network_sync_seconds", By.NODE, "Time to apply or check the swarm's networks in the kernel."

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from swarmlet.node.swarm import SwarmNode
 
 MEASURING_SECONDS_MAX = 5.0
+DISK_TIMEOUT_SECONDS = 1.0
 
 REPAIR_KINDS = (
     "namespace",
@@ -61,6 +63,7 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Sheet:
     await asyncio.to_thread(tell_disk, sheet, state_dir)
     if swarm is not None:
         tell_node(sheet, swarm)
+        await tell_engine_disk(sheet, swarm)
         await tell_traffic(sheet, swarm.network)
         await tell_tasks(sheet, swarm.task_usages)
         if swarm.manager is not None:
@@ -121,3 +124,13 @@ def tell_disk(sheet: Sheet, state_dir: Path) -> None:
     disk = os.statvfs(state_dir)
     sheet.tell(c.DISK_FREE, disk.f_bavail * disk.f_frsize)
     sheet.tell(c.DISK_SIZE, disk.f_blocks * disk.f_frsize)
+
+
+async def tell_engine_disk(sheet: Sheet, swarm: SwarmNode) -> None:
+    if swarm.image_cleanup is None:
+        return
+    sheet.tell(c.IMAGES_REMOVED, swarm.image_cleanup.removed_images)
+    with suppress(SwarmletError, TimeoutError):
+        if disk := await asyncio.wait_for(swarm.disk_space(), DISK_TIMEOUT_SECONDS):
+            sheet.tell(c.ENGINE_DISK_FREE, disk.free_bytes)
+            sheet.tell(c.ENGINE_DISK_SIZE, disk.size_bytes)

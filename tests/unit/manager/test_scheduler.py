@@ -478,3 +478,34 @@ def test_tasks_are_spread_over_facts_of_nodes_that_are_not_labels() -> None:
     store = schedule(manager, *workers, service, *(a_waiting_task(service, i) for i in range(1, 9)))
 
     assert placed(store, service)[manager.id] == 4
+
+
+def a_full_node() -> pb.Node:
+    node = a_node()
+    node.description.disk.nearly_full = True
+    return node
+
+
+@pytest.mark.parametrize("spread", [[], ["node.id"]])
+def test_a_nearly_full_node_gets_tasks_only_when_the_others_have_no_room(spread: list[str]) -> None:
+    full, other, service = a_full_node(), a_node(), a_service()
+    template = service.spec.task_template
+    template.placement.max_replicas = 3
+    for descriptor in spread:
+        template.placement.preferences.add().spread.spread_descriptor = descriptor
+
+    store = schedule(full, other, service, *(a_waiting_task(service, slot=n) for n in range(1, 5)))
+
+    assert placed(store, service) == {other.id: 3, full.id: 1}
+
+
+def test_a_nearly_full_node_is_not_avoided_by_tasks_whose_volume_it_has() -> None:
+    full, other, service = a_full_node(), a_node(), a_service()
+    full.description.volumes.names.append("data")
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+
+    store = schedule(full, other, service, *(a_waiting_task(service, slot=n) for n in (1, 2)))
+
+    assert placed(store, service) == {other.id: 1, full.id: 1}

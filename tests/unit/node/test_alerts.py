@@ -37,6 +37,8 @@ WELL: Told = {
     c.CERTIFICATE_EXPIRY: 90 * 86400,
     c.CERTIFICATE_LIFETIME: 90 * 86400,
     c.DISK_FREE: 50,
+    c.ENGINE_DISK_FREE: 50,
+    c.ENGINE_DISK_SIZE: 100,
     c.DISK_SIZE: 100,
 }
 
@@ -81,6 +83,9 @@ def a_swarm(*, running: int = 2, update: pb.UpdateState.ValueType = pb.UPDATE_ST
             id="a certificate",
         ),
         pytest.param(a_swarm(), {c.DISK_FREE: 5}, ["SwarmletDiskNearlyFull"], id="a full disk"),
+        pytest.param(
+            a_swarm(), {c.ENGINE_DISK_FREE: 5}, ["SwarmletEngineDiskNearlyFull"], id="a full engine"
+        ),
     ],
 )
 async def test_the_alert_that_fires_says_what_is_wrong(

@@ -1,0 +1,30 @@
+"""How full a node's disk is, and the settings of the image cleanup."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+
+HIGH_PERCENT = 85
+LOW_PERCENT = 80
+NEARLY_FULL_PERCENT = 90
+
+
+def used_percent(disk: pb.Disk) -> float:
+    """Blocks that the file system reserves for root count as used."""
+    return 100 * (1 - disk.free_bytes / disk.size_bytes) if disk.size_bytes else 0.0
+
+
+def thresholds(settings: pb.ImageCleanup) -> tuple[int, int]:
+    """The percentages above which images are removed, and down to which."""
+    return settings.high_percent or HIGH_PERCENT, settings.low_percent or LOW_PERCENT
+
+
+def validate_cleanup(settings: pb.ImageCleanup) -> None:
+    """Raises InvalidArgument."""
+    high, low = thresholds(settings)
+    if not low < high < 100:
+        raise InvalidArgument(
+            f"image cleanup cannot start at {high}% and stop at {low}%: --image-cleanup-high must be "
+            "below 100, and above --image-cleanup-low"
+        )
