@@ -11,7 +11,7 @@ import structlog
 UNIT = Path(__file__).with_name("unit")
 COVERING = ("api", "cli", "control", "dispatcher", "engineapi", "manager", "runtime", "store")
 """Unit tests that run most of the packages whose coverage is checked."""
-ON_DEMAND = ("deploy", "ipvs", "vm")
+ON_DEMAND = ("deploy", "ipvs", "slow", "vm")
 """Markers of tests that take many minutes: they run only where `-m` names them."""
 
 # What a shell runs in the background ignores it, and would have all programs do so that tests interrupt.

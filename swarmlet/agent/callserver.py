@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from dataclasses import dataclass
+from contextlib import aclosing
+from dataclasses import dataclass, field
 
 import structlog
 
@@ -28,6 +29,12 @@ log = structlog.get_logger(__name__)
 class _Work:
     call: pb.AgentCall
     execution: Execution | None = None
+    inputs: asyncio.Queue[pb.ExecInput] = field(default_factory=lambda: asyncio.Queue(1))
+    """Of a call about a volume."""
+
+    async def queued(self) -> AsyncIterator[pb.ExecInput]:
+        while True:
+            yield await self.inputs.get()
 
 
 class CallServer:
@@ -56,31 +63,37 @@ class CallServer:
         async def take(message: pb.ExecInput) -> None:
             if work.execution is not None:
                 await _give(work.execution, message)
+            elif work.call.HasField("volume"):
+                await work.inputs.put(message)
 
+        answers = self._answers(work)
         try:
-            await self._link.answer(self._answers(work), take)
+            await self._link.answer(answers, take)
         except SwarmletError as error:
             # The caller has gone, or the session has ended.
             log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
         finally:
+            # To the end: this task may be cancelled twice, by the broken stream and by the manager.
             if work.execution is not None:
-                # To the end: this task may be cancelled twice, by the broken stream and by the manager.
                 await self._closing.see_through(work.execution.close())
+            elif work.call.HasField("volume"):
+                await self._closing.see_through(answers.aclose())
 
-    async def _answers(self, work: _Work) -> AsyncIterator[pb.AgentAnswer]:
+    async def _answers(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
         try:
             if len(self._under_way) > AT_ONCE_MAX:
                 raise Unavailable("too many calls at once")
-            async for answer in self._answers_of(work):
-                answer.call_id = work.call.id
-                yield answer
+            async with aclosing(self._answers_of(work)) as answers:
+                async for answer in answers:
+                    answer.call_id = work.call.id
+                    yield answer
         except (SwarmletError, TaskFailed) as error:
             yield pb.AgentAnswer(call_id=work.call.id, refusal=str(error))
         except Exception as error:
             log.exception("a manager's call failed", call=work.call.WhichOneof("call"))
             yield pb.AgentAnswer(call_id=work.call.id, refusal=f"it failed: {error!r}")
 
-    async def _answers_of(self, work: _Work) -> AsyncIterator[pb.AgentAnswer]:
+    async def _answers_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
         match work.call.WhichOneof("call"):
             case "exec":
                 async for output in self._execute(work):
@@ -97,6 +110,10 @@ class CallServer:
                 yield pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(kinds=kinds, disk=disk))
             case "prune":
                 yield pb.AgentAnswer(pruned=await self._runtime.prune(work.call.prune))
+            case "volume":
+                async with aclosing(self._runtime.volume_call(work.call.volume, work.queued())) as answers:
+                    async for answer in answers:
+                        yield pb.AgentAnswer(volume=answer)
             case _:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
 

@@ -30,6 +30,10 @@ class VolumeKey(NamedTuple):
         return id_from("volume-claim", self.name, str(self.replica))
 
 
+def is_moving(claim: pb.VolumeClaim) -> bool:
+    return pb.VOLUME_MOVE_STATE_NONE < claim.move.state < pb.VOLUME_MOVE_STATE_DONE
+
+
 def is_local(driver: pb.Driver) -> bool:
     """Whether the data is on the node's own disk; the local driver mounts network shares too."""
     options = driver.options

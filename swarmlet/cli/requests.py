@@ -117,6 +117,7 @@ _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {
     "nodes": lambda client: [found.description.hostname for found in client.find(pb.Node)],
     "secrets": lambda client: [found.spec.name for found in client.find(pb.Secret)],
     "services": lambda client: [found.spec.name for found in client.find(pb.Service)],
+    "volumes": lambda client: {found.name for found in client.find(pb.Volume)},
     "stacks": count_stacks,
     "constraints": lambda client: {each for node in client.find(pb.Node) for each in _constraints(node)},
 }

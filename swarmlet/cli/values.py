@@ -10,6 +10,7 @@ import re
 
 from swarmlet.api.fields import parse_fields as parse_fields
 from swarmlet.api.quantities import format_duration as format_duration
+from swarmlet.api.quantities import format_size as format_size
 from swarmlet.api.quantities import parse_bytes as parse_bytes
 from swarmlet.api.quantities import parse_cpus as parse_cpus
 from swarmlet.api.quantities import parse_duration as parse_duration
@@ -41,16 +42,6 @@ def format_bytes(size: int) -> str:
             return f"{value:.4g}{unit}"
         value /= 1024
     return f"{value:.4g}EiB"
-
-
-def format_size(size: int, digits: int = 4) -> str:
-    """A size as Docker prints what is stored or sent: "1.45kB", "16.43MB"."""
-    value = float(size)
-    for unit in ("B", "kB", "MB", "GB", "TB", "PB"):
-        if value < 1000:
-            return f"{value:.{digits}g}{unit}"
-        value /= 1000
-    return f"{value:.{digits}g}EB"
 
 
 def parse_percent(text: str) -> int:

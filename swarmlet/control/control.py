@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, UnknownOutcome
+from swarmlet.control import volume_calls, volume_moves
 from swarmlet.control.access import AccessTokens
 from swarmlet.control.agents import AgentCaller, ask_each
 from swarmlet.control.clusters import Clusters
@@ -62,16 +63,28 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
     ) -> AsyncGenerator[pb.DiagnoseNetworksResponse, None]:
         return self._collected(diagnose(self.store, self.report_source, request))
 
-    async def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
-        """Raises NotLeader only before the command has started: the caller then starts it elsewhere."""
-        await self.agreement.barrier()
-        outputs = while_leading(self.agreement, execute(self.store.view, self.agents, requests))
-        try:
-            async with aclosing(outputs):
-                async for output in outputs:
-                    yield output
-        except NotLeader as error:
-            raise UnknownOutcome("the swarm's leader changed while the command ran") from error
+    def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+        return self._once(execute(self.store.view, self.agents, requests))
+
+    def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        own_id = self.agreement.node_id
+        return self._collected(
+            volume_calls.export_volume(self.store.view, self.agents, request, own_id=own_id)
+        )
+
+    def import_volume(
+        self, requests: AsyncIterator[pb.ImportVolumeRequest]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        own_id = self.agreement.node_id
+        return self._once(volume_calls.import_volume(self.store.view, self.agents, requests, own_id=own_id))
+
+    def remove_volume(self, request: pb.RemoveVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        own_id = self.agreement.node_id
+        return self._collected(volume_calls.remove_volume(self.store, self.agents, request, own_id=own_id))
+
+    def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
+        own_id = self.agreement.node_id
+        return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))
@@ -93,3 +106,13 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
         async with aclosing(while_leading(self.agreement, responses)) as collected:
             async for response in collected:
                 yield response
+
+    async def _once(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+        """Raises NotLeader only before the command has started: the caller then starts it elsewhere."""
+        await self.agreement.barrier()
+        try:
+            async with aclosing(while_leading(self.agreement, responses)) as outputs:
+                async for output in outputs:
+                    yield output
+        except NotLeader as error:
+            raise UnknownOutcome("the swarm's leader changed while the command ran") from error

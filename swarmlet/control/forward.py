@@ -89,6 +89,7 @@ class ForwardingControl(ControlInterface):
             Handling.FOLLOW: self._follow,
             Handling.WRITE: self._write,
             Handling.COLLECT: self._collect,
+            Handling.CONVERSE: self._converse,
         }
         return functools.partial(handlers[operation.handling], operation)
 
@@ -143,7 +144,9 @@ class ForwardingControl(ControlInterface):
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
 
-    async def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+    async def _converse(
+        self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
+    ) -> AsyncGenerator[R, None]:
         """Asks one leader, once: a command that was started must not be started again by another one."""
         deadline = self._deadline()
         seen = 0
@@ -153,9 +156,9 @@ class ForwardingControl(ControlInterface):
             seen = await self._pause(seen, deadline, is_uncertain=False)
         try:
             if self.agreement.is_leader:
-                outputs = self.control.exec(requests)
+                outputs = operation.of(self.control)(requests)
             else:
-                outputs = converse(self.connect(leader).Exec, requests)
+                outputs = converse(getattr(self.connect(leader), operation.rpc), requests)
             async with aclosing(outputs):
                 async for output in outputs:
                     yield output

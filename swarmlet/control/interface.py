@@ -173,6 +173,10 @@ class ControlInterface:
     list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
     claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
     release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)
+    export_volume = _collect(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
+    import_volume = _converse(pb.ImportVolumeRequest, pb.VolumeAnswer)
+    remove_volume = _collect(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
+    move_volume = _collect(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
 
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)
@@ -186,8 +190,8 @@ class ControlInterface:
     get_access_token = _read(pb.GetAccessTokenRequest, pb.GetAccessTokenResponse)
     remove_access_token = _write(pb.RemoveAccessTokenRequest, pb.RemoveAccessTokenResponse)
 
-    # Special cases: `ForwardingControl` has a method of its own for each.
     exec = _converse(pb.ExecRequest, pb.ExecOutput)
+    # `ForwardingControl` has a method of its own for this one.
     read_index = _read(pb.ReadIndexRequest, pb.ReadIndexResponse)
     """The raft index that a read must have seen; only the leader knows it."""
 

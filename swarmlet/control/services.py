@@ -23,7 +23,7 @@ from swarmlet.control.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
-from swarmlet.control.volumes import require_claims, unpinned_warnings
+from swarmlet.control.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -118,6 +118,7 @@ class Services(Part):
                 check_ports(view, changed.spec, service_id=current.id)
             _check_references(view, changed.spec)
             check_level(view, changed.spec)
+            check_volumes_stay(view, current, changed.spec)
             store_changed(transaction, changed)
 
         index = await self._commit(request.operation_id, update)

@@ -9,7 +9,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_occupying, is_wanted
-from swarmlet.api.volumes import NAME, SHARED, VolumeKey, local_mounts, volume_names
+from swarmlet.api.volumes import NAME, SHARED, VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.control import filters
 from swarmlet.control.part import Part, in_turns
 from swarmlet.control.references import find_node
@@ -41,12 +41,13 @@ class Volumes(Part):
         return response
 
     async def claim_volume(self, request: pb.ClaimVolumeRequest) -> pb.ClaimVolumeResponse:
-        key = _key(request.name, request.replica)
+        key = key_of(request.name, request.replica)
         warnings: list[str] = []
 
         def claim(transaction: Transaction) -> None:
             view = transaction.view
             require_claims(view)
+            check_not_moving(view, key.name)
             node = find_node(view, request.node, own_id=self.agreement.node_id)
             _check_claim(view, key, node, is_forced=request.force)
             elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
@@ -61,11 +62,12 @@ class Volumes(Part):
         return pb.ClaimVolumeResponse(index=index, warnings=warnings)
 
     async def release_volume(self, request: pb.ReleaseVolumeRequest) -> pb.ReleaseVolumeResponse:
-        key = _key(request.name, request.replica)
+        key = key_of(request.name, request.replica)
         warnings: list[str] = []
 
         def release(transaction: Transaction) -> None:
             view = transaction.view
+            check_not_moving(view, key.name)
             claim = claim_of(view, key)
             if claim is None:
                 raise NotFound(f"volume {key.name} has no claim{_of_replica(key)}")
@@ -103,6 +105,21 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
             if (is_occupying(task) or is_wanted(task)) and task.service_name not in user.services:
                 user.services.append(task.service_name)
     return sorted(copies.values(), key=lambda copy: (copy.hostname, copy.node_id))
+
+
+def check_not_moving(view: Tables, name: str) -> None:
+    """Raises FailedPrecondition."""
+    if any(map(is_moving, view.volume_claims.find("name", name))):
+        raise FailedPrecondition(
+            f'volume {name} is being moved: wait for that, or "swarmlet volume move --cancel {name}"'
+        )
+
+
+def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) -> None:
+    """Raises FailedPrecondition if the spec would replace tasks whose volume is being moved."""
+    if view.volume_claims.count("moving", True) and spec.task_template != service.spec.task_template:
+        for name in {name for task in view.tasks.find("service", service.id) for name in volume_names(task)}:
+            check_not_moving(view, name)
 
 
 def require_claims(view: Tables) -> None:
@@ -178,7 +195,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
         )
 
 
-def _key(name: str, replica: int) -> VolumeKey:
+def key_of(name: str, replica: int = SHARED) -> VolumeKey:
     if not NAME.fullmatch(name):
         raise InvalidArgument(f"invalid volume name {name[:300]!r}: use up to 255 of a-z, A-Z, 0-9 and _.-")
     return VolumeKey(name, replica or SHARED)

@@ -13,7 +13,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
+from swarmlet.api.volumes import VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -87,6 +87,8 @@ def _upkeep(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     key = VolumeKey(spec.name, spec.replica)
     is_there = node is not None and spec.name in node.description.volumes.names
     is_absent = not is_there and (node is None or node.description.volumes.is_complete)
+    if is_moving(claim):
+        return None
     if spec.released:
         # It only marks a copy that is not to be used.
         return _remove(claim) if is_absent else None

@@ -53,6 +53,7 @@ from swarmlet.manager.grpc import DispatcherService
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
+from swarmlet.manager.volumemover import keep_moving
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.keykeeper import KeyKeeper
 from swarmlet.node.membership import ManagerKeeper, MembershipServicer
@@ -400,6 +401,7 @@ class Manager:
                     group.create_task(self._keeper.run(), name="managers")
                     group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
                     group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
+                    group.create_task(keep_moving(self.store, self._calls, self._now), name="volume moves")
                     self.controllers = [
                         ReconcileLoop(self.store, controller, now=self._now)
                         for controller in all_controllers(self.dispatcher.usage)

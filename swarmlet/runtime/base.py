@@ -17,7 +17,7 @@ Coroutines, on the daemon's event loop; nothing may block it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -199,6 +199,11 @@ class Runtime(Protocol):
 
     async def disk_space(self) -> pb.Disk | None:
         """The present state of the engine's disk; None without one. Raises SwarmletError."""
+
+    def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        """Inspects, exports, imports or removes a local volume. Raises SwarmletError."""
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes items that no task uses. Raises SwarmletError."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from swarmlet.runtime.docker_inventory import Inventory
 from swarmlet.runtime.docker_networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker_recovery import NetworkRecovery
 from swarmlet.runtime.docker_subnets import described_subnets, routed_subnets
+from swarmlet.runtime.docker_transfers import Transfers
 from swarmlet.runtime.docker_volumes import reconcile_volumes
 from swarmlet.runtime.hosts_file import hidden
 from swarmlet.runtime.life import Controller, stop_grace_seconds_of
@@ -70,6 +71,7 @@ class DockerRuntime(Containers):
         super().__init__(url, owner=owner)
         self.hostname = hostname
         self.guests = GuestNetworks(self.engine, self.networks)
+        self._transfers = Transfers(self.engine, owner)
         self._inventory = Inventory(self.engine)
         self.recovery = NetworkRecovery(self)
         self.networks.offer_changed = self.recovery.check_engine
@@ -89,7 +91,7 @@ class DockerRuntime(Containers):
 
     def follow_volumes(self, changed: Callable[[], None]) -> None:
         """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
-        self._background.begin(self._inventory.follow(changed))
+        self._background.begin(self._inventory.follow(changed, self._transfers.remove_leftovers))
 
     def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
         """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
@@ -170,6 +172,11 @@ class DockerRuntime(Containers):
 
     async def disk_space(self) -> pb.Disk | None:
         return await self.disk.measure()
+
+    def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        return self._transfers.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         return await docker_usage.prune(self.engine, options)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 
 import structlog
@@ -40,8 +40,11 @@ class Inventory:
             self._is_listed.set()
         return self._current
 
-    async def follow(self, changed: Callable[[], None]) -> None:
-        """Lists the volumes again whenever one is made or removed, until it is cancelled."""
+    async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
+        """Lists the volumes again whenever one is made or removed, until it is cancelled.
+
+        `connected` runs after the first listing of each connection to the engine.
+        """
         self._is_listed = asyncio.Event()
         while True:
             try:
@@ -54,6 +57,8 @@ class Inventory:
                             self._is_listed.set()
                             if self._current != before:
                                 changed()
+                        if event is None:
+                            await connected()
             except SwarmletError as error:
                 _log.debug("cannot follow the engine's volumes", error=str(error))
             await asyncio.sleep(_RETRY_SECONDS)

@@ -26,7 +26,7 @@ import os
 import platform
 import re
 import shutil
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from ipaddress import IPv4Network
@@ -36,6 +36,7 @@ from typing import Any, TypeVar
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.background import Background, first_of, to_the_end
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime import procfs, supervisor
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
 from swarmlet.runtime.cgroups import ControlGroups
@@ -138,6 +139,11 @@ class ProcessRuntime:
 
     async def disk_space(self) -> pb.Disk | None:
         return None
+
+    def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        raise FailedPrecondition("its tasks are processes, which have no volumes")
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes nothing: everything stored here belongs to a task."""

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import volume_names
+from swarmlet.api.volumes import is_moving, volume_names
 
 StoredObject = (
     pb.Cluster | pb.Node | pb.Service | pb.Task | pb.Network | pb.Secret | pb.Config | pb.VolumeClaim
@@ -251,7 +251,12 @@ class Tables:
             indexes={"name": lambda c: [c.spec.name]},
         )
         self.volume_claims = Table(
-            pb.VolumeClaim, indexes={"name": lambda c: [c.spec.name], "node": lambda c: [c.spec.node_id]}
+            pb.VolumeClaim,
+            indexes={
+                "name": lambda c: [c.spec.name],
+                "node": lambda c: [c.spec.node_id],
+                "moving": lambda c: [True] if is_moving(c) else [],
+            },
         )
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())

@@ -72,4 +72,7 @@ def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: boo
         return
     with tx.edit(claim) as changed:
         changed.has_data = has_data or (claim.has_data and claim.spec == spec)
+        if claim.move.state == pb.VOLUME_MOVE_STATE_FAILED and claim.spec != spec:
+            # What that move left on its target may be used from now on.
+            changed.ClearField("move")
         changed.spec.CopyFrom(spec)

@@ -190,6 +190,26 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.FromString,
                 _registered_method=True)
+        self.ExportVolume = channel.unary_stream(
+                '/swarmlet.v1.Control/ExportVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExportVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+                _registered_method=True)
+        self.ImportVolume = channel.stream_stream(
+                '/swarmlet.v1.Control/ImportVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ImportVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+                _registered_method=True)
+        self.RemoveVolume = channel.unary_stream(
+                '/swarmlet.v1.Control/RemoveVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+                _registered_method=True)
+        self.MoveVolume = channel.unary_stream(
+                '/swarmlet.v1.Control/MoveVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/swarmlet.v1.Control/Watch',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.WatchRequest.SerializeToString,
@@ -446,6 +466,30 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportVolume(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MoveVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -682,6 +726,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ReleaseVolume,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.SerializeToString,
+            ),
+            'ExportVolume': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExportVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.SerializeToString,
+            ),
+            'ImportVolume': grpc.stream_stream_rpc_method_handler(
+                    servicer.ImportVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ImportVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.SerializeToString,
+            ),
+            'RemoveVolume': grpc.unary_stream_rpc_method_handler(
+                    servicer.RemoveVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.SerializeToString,
+            ),
+            'MoveVolume': grpc.unary_stream_rpc_method_handler(
+                    servicer.MoveVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -1586,6 +1650,114 @@ class Control:
             '/swarmlet.v1.Control/ReleaseVolume',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.ReleaseVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/ExportVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ExportVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportVolume(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.Control/ImportVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ImportVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/RemoveVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/MoveVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,

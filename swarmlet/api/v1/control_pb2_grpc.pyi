@@ -76,6 +76,10 @@ class ControlStub:
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]
     ClaimVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]
+    ExportVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.ExportVolumeRequest, _operations_pb2.VolumeAnswer]
+    ImportVolume: _grpc.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]
+    RemoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]
+    MoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
@@ -125,6 +129,10 @@ class ControlAsyncStub(ControlStub):
     ListVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]  # type: ignore[assignment]
     ClaimVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]  # type: ignore[assignment]
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]  # type: ignore[assignment]
+    ExportVolume: _aio.UnaryStreamMultiCallable[_control_pb2.ExportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
+    ImportVolume: _aio.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
+    RemoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
+    MoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]  # type: ignore[assignment]
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]  # type: ignore[assignment]
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
@@ -357,6 +365,34 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ReleaseVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ReleaseVolumeResponse, _abc.Awaitable[_control_pb2.ReleaseVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ExportVolume(
+        self,
+        request: _control_pb2.ExportVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.VolumeAnswer], _abc.AsyncIterator[_operations_pb2.VolumeAnswer]]: ...
+
+    @_abc_1.abstractmethod
+    def ImportVolume(
+        self,
+        request_iterator: _MaybeAsyncIterator[_control_pb2.ImportVolumeRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.VolumeAnswer], _abc.AsyncIterator[_operations_pb2.VolumeAnswer]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveVolume(
+        self,
+        request: _control_pb2.RemoveVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.VolumeAnswer], _abc.AsyncIterator[_operations_pb2.VolumeAnswer]]: ...
+
+    @_abc_1.abstractmethod
+    def MoveVolume(
+        self,
+        request: _control_pb2.MoveVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.MoveVolumeResponse], _abc.AsyncIterator[_control_pb2.MoveVolumeResponse]]: ...
 
     @_abc_1.abstractmethod
     def Watch(

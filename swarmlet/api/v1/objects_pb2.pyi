@@ -147,6 +147,29 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 800
 TASK_STATE_ORPHANED: TaskState.ValueType  # 832
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
+class _VolumeMoveState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _VolumeMoveStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_VolumeMoveState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    VOLUME_MOVE_STATE_NONE: _VolumeMoveState.ValueType  # 0
+    VOLUME_MOVE_STATE_STOPPING: _VolumeMoveState.ValueType  # 1
+    VOLUME_MOVE_STATE_COPYING: _VolumeMoveState.ValueType  # 2
+    VOLUME_MOVE_STATE_VERIFYING: _VolumeMoveState.ValueType  # 3
+    VOLUME_MOVE_STATE_DONE: _VolumeMoveState.ValueType  # 4
+    VOLUME_MOVE_STATE_FAILED: _VolumeMoveState.ValueType  # 5
+
+class VolumeMoveState(_VolumeMoveState, metaclass=_VolumeMoveStateEnumTypeWrapper): ...
+
+VOLUME_MOVE_STATE_NONE: VolumeMoveState.ValueType  # 0
+VOLUME_MOVE_STATE_STOPPING: VolumeMoveState.ValueType  # 1
+VOLUME_MOVE_STATE_COPYING: VolumeMoveState.ValueType  # 2
+VOLUME_MOVE_STATE_VERIFYING: VolumeMoveState.ValueType  # 3
+VOLUME_MOVE_STATE_DONE: VolumeMoveState.ValueType  # 4
+VOLUME_MOVE_STATE_FAILED: VolumeMoveState.ValueType  # 5
+Global___VolumeMoveState: _TypeAlias = VolumeMoveState  # noqa: Y015
+
 @_typing.final
 class Version(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -1672,6 +1695,78 @@ class VolumeClaimSpec(_message.Message):
 Global___VolumeClaimSpec: _TypeAlias = VolumeClaimSpec  # noqa: Y015
 
 @_typing.final
+class VolumeMove(_message.Message):
+    """The last move of a volume. Until it is done or has failed, no task of the volume gets a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SOURCE_HOSTNAME_FIELD_NUMBER: _builtins.int
+    TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    IS_CANCELLED_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Labels the copy on the target; another attempt after a failure keeps it, to replace that copy."""
+    operation_id: _builtins.str
+    state: Global___VolumeMoveState.ValueType
+    source_hostname: _builtins.str
+    target_node_id: _builtins.str
+    size_bytes: _builtins.int
+    copied_bytes: _builtins.int
+    error: _builtins.str
+    is_cancelled: _builtins.bool
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The volume's."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        operation_id: _builtins.str = ...,
+        state: Global___VolumeMoveState.ValueType = ...,
+        source_hostname: _builtins.str = ...,
+        target_node_id: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        copied_bytes: _builtins.int = ...,
+        error: _builtins.str = ...,
+        is_cancelled: _builtins.bool = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_bytes", b"copied_bytes", "error", b"error", "id", b"id", "is_cancelled", b"is_cancelled", "labels", b"labels", "operation_id", b"operation_id", "size_bytes", b"size_bytes", "source_hostname", b"source_hostname", "state", b"state", "target_node_id", b"target_node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeMove: _TypeAlias = VolumeMove  # noqa: Y015
+
+@_typing.final
 class VolumeClaim(_message.Message):
     """Binds the tasks that use a local volume to the node that has its data. From feature level 2 on."""
 
@@ -1683,6 +1778,7 @@ class VolumeClaim(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     HAS_DATA_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
@@ -1694,6 +1790,8 @@ class VolumeClaim(_message.Message):
     def updated_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def spec(self) -> Global___VolumeClaimSpec: ...
+    @_builtins.property
+    def move(self) -> Global___VolumeMove: ...
     def __init__(
         self,
         *,
@@ -1703,10 +1801,11 @@ class VolumeClaim(_message.Message):
         updated_at: _timestamp_pb2.Timestamp | None = ...,
         spec: Global___VolumeClaimSpec | None = ...,
         has_data: _builtins.bool = ...,
+        move: Global___VolumeMove | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "move", b"move", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,13 +26,17 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from swarmlet.api.v1 import objects_pb2 as swarmlet_dot_api_dot_v1_dot_objects__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n swarmlet/api/v1/operations.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/objects.proto\"-\n\x0cTerminalSize\x12\x0c\n\x04rows\x18\x01 \x01(\r\x12\x0f\n\x07\x63olumns\x18\x02 \x01(\r\"\xac\x01\n\x08\x45xecSpec\x12\x0f\n\x07\x63ommand\x18\x01 \x03(\t\x12\x0b\n\x03\x65nv\x18\x02 \x03(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0b\n\x03\x64ir\x18\x04 \x01(\t\x12\x0b\n\x03tty\x18\x05 \x01(\x08\x12\r\n\x05stdin\x18\x06 \x01(\x08\x12\'\n\x04size\x18\x07 \x01(\x0b\x32\x19.swarmlet.v1.TerminalSize\x12\x0e\n\x06\x64\x65tach\x18\x08 \x01(\x08\x12\x12\n\nprivileged\x18\t \x01(\x08\"h\n\tExecInput\x12\x0f\n\x05stdin\x18\x01 \x01(\x0cH\x00\x12\x16\n\x0cstdin_closed\x18\x02 \x01(\x08H\x00\x12)\n\x04size\x18\x03 \x01(\x0b\x32\x19.swarmlet.v1.TerminalSizeH\x00\x42\x07\n\x05input\"<\n\x0b\x45xecStarted\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0b\n\x03tty\x18\x03 \x01(\x08\"|\n\nExecOutput\x12+\n\x07started\x18\x01 \x01(\x0b\x32\x18.swarmlet.v1.ExecStartedH\x00\x12\x10\n\x06stdout\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06stderr\x18\x03 \x01(\x0cH\x00\x12\x13\n\texit_code\x18\x04 \x01(\x05H\x00\x42\x08\n\x06output\"\xea\x01\n\tTaskStats\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x12\n\nservice_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0b\x63pu_percent\x18\x04 \x01(\x01\x12\x14\n\x0cmemory_bytes\x18\x05 \x01(\x04\x12\x1a\n\x12memory_limit_bytes\x18\x06 \x01(\x04\x12\x16\n\x0ereceived_bytes\x18\x07 \x01(\x04\x12\x12\n\nsent_bytes\x18\x08 \x01(\x04\x12\x12\n\nread_bytes\x18\t \x01(\x04\x12\x15\n\rwritten_bytes\x18\n \x01(\x04\x12\x0c\n\x04pids\x18\x0b \x01(\x04\"C\n\tNodeStats\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12%\n\x05tasks\x18\x02 \x03(\x0b\x32\x16.swarmlet.v1.TaskStats\"\x96\x01\n\rDiskUsageKind\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\r\n\x05total\x18\x02 \x01(\x04\x12\x0e\n\x06\x61\x63tive\x18\x03 \x01(\x04\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11reclaimable_bytes\x18\x05 \x01(\x04\x12)\n\x05items\x18\x06 \x03(\x0b\x32\x1a.swarmlet.v1.DiskUsageItem\"\xfd\x01\n\rDiskUsageItem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x07\x63reated\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tlast_used\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cshared_bytes\x18\x06 \x01(\x04\x12\x0c\n\x04uses\x18\x07 \x01(\x04\x12\r\n\x05image\x18\x08 \x01(\t\x12\x0f\n\x07\x63ommand\x18\t \x01(\t\x12\x0e\n\x06status\x18\n \x01(\t\x12\x0e\n\x06shared\x18\x0b \x01(\x08\"{\n\rNodeDiskUsage\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12)\n\x05kinds\x18\x02 \x03(\x0b\x32\x1a.swarmlet.v1.DiskUsageKind\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x1f\n\x04\x64isk\x18\x04 \x01(\x0b\x32\x11.swarmlet.v1.Disk\"\x85\x01\n\x0cPruneOptions\x12\x12\n\nall_images\x18\x01 \x01(\x08\x12\x0f\n\x07volumes\x18\x02 \x01(\x08\x12)\n\x05until\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06labels\x18\x04 \x03(\t\x12\x15\n\rwithout_label\x18\x05 \x01(\t\"z\n\nNodePruned\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncontainers\x18\x02 \x03(\t\x12\x0e\n\x06images\x18\x03 \x03(\t\x12\x0f\n\x07volumes\x18\x04 \x03(\t\x12\x17\n\x0freclaimed_bytes\x18\x05 \x01(\x04\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"@\n\x08\x45xecCall\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.ExecSpec\"B\n\tStatsCall\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x0e\n\x06\x66ollow\x18\x03 \x01(\x08\" \n\rDiskUsageCall\x12\x0f\n\x07verbose\x18\x01 \x01(\x08\"\xdc\x01\n\tAgentCall\x12\n\n\x02id\x18\x01 \x01(\t\x12%\n\x04\x65xec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.ExecCallH\x00\x12\'\n\x05stats\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.StatsCallH\x00\x12\x30\n\ndisk_usage\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.DiskUsageCallH\x00\x12*\n\x05prune\x18\x05 \x01(\x0b\x32\x19.swarmlet.v1.PruneOptionsH\x00\x12\r\n\x05\x63lose\x18\x06 \x01(\x08\x42\x06\n\x04\x63\x61ll\"\xea\x01\n\x0b\x41gentAnswer\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\t\x12\x11\n\x07refusal\x18\x02 \x01(\tH\x00\x12\'\n\x04\x65xec\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.ExecOutputH\x00\x12\'\n\x05stats\x18\x04 \x01(\x0b\x32\x16.swarmlet.v1.NodeStatsH\x00\x12\x30\n\ndisk_usage\x18\x05 \x01(\x0b\x32\x1a.swarmlet.v1.NodeDiskUsageH\x00\x12)\n\x06pruned\x18\x06 \x01(\x0b\x32\x17.swarmlet.v1.NodePrunedH\x00\x42\x08\n\x06\x61nswer\"\xdb\x01\n\x05\x45vent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x36\n\nattributes\x18\x04 \x03(\x0b\x32\".swarmlet.v1.Event.AttributesEntry\x12(\n\x04time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05index\x18\x06 \x01(\x04\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n swarmlet/api/v1/operations.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/objects.proto\"-\n\x0cTerminalSize\x12\x0c\n\x04rows\x18\x01 \x01(\r\x12\x0f\n\x07\x63olumns\x18\x02 \x01(\r\"\xac\x01\n\x08\x45xecSpec\x12\x0f\n\x07\x63ommand\x18\x01 \x03(\t\x12\x0b\n\x03\x65nv\x18\x02 \x03(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0b\n\x03\x64ir\x18\x04 \x01(\t\x12\x0b\n\x03tty\x18\x05 \x01(\x08\x12\r\n\x05stdin\x18\x06 \x01(\x08\x12\'\n\x04size\x18\x07 \x01(\x0b\x32\x19.swarmlet.v1.TerminalSize\x12\x0e\n\x06\x64\x65tach\x18\x08 \x01(\x08\x12\x12\n\nprivileged\x18\t \x01(\x08\"z\n\tExecInput\x12\x0f\n\x05stdin\x18\x01 \x01(\x0cH\x00\x12\x16\n\x0cstdin_closed\x18\x02 \x01(\x08H\x00\x12)\n\x04size\x18\x03 \x01(\x0b\x32\x19.swarmlet.v1.TerminalSizeH\x00\x12\x10\n\x06\x63ommit\x18\x04 \x01(\x08H\x00\x42\x07\n\x05input\"<\n\x0b\x45xecStarted\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0b\n\x03tty\x18\x03 \x01(\x08\"|\n\nExecOutput\x12+\n\x07started\x18\x01 \x01(\x0b\x32\x18.swarmlet.v1.ExecStartedH\x00\x12\x10\n\x06stdout\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06stderr\x18\x03 \x01(\x0cH\x00\x12\x13\n\texit_code\x18\x04 \x01(\x05H\x00\x42\x08\n\x06output\"\xea\x01\n\tTaskStats\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x12\n\nservice_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0b\x63pu_percent\x18\x04 \x01(\x01\x12\x14\n\x0cmemory_bytes\x18\x05 \x01(\x04\x12\x1a\n\x12memory_limit_bytes\x18\x06 \x01(\x04\x12\x16\n\x0ereceived_bytes\x18\x07 \x01(\x04\x12\x12\n\nsent_bytes\x18\x08 \x01(\x04\x12\x12\n\nread_bytes\x18\t \x01(\x04\x12\x15\n\rwritten_bytes\x18\n \x01(\x04\x12\x0c\n\x04pids\x18\x0b \x01(\x04\"C\n\tNodeStats\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12%\n\x05tasks\x18\x02 \x03(\x0b\x32\x16.swarmlet.v1.TaskStats\"\x96\x01\n\rDiskUsageKind\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\r\n\x05total\x18\x02 \x01(\x04\x12\x0e\n\x06\x61\x63tive\x18\x03 \x01(\x04\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11reclaimable_bytes\x18\x05 \x01(\x04\x12)\n\x05items\x18\x06 \x03(\x0b\x32\x1a.swarmlet.v1.DiskUsageItem\"\xfd\x01\n\rDiskUsageItem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x07\x63reated\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tlast_used\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cshared_bytes\x18\x06 \x01(\x04\x12\x0c\n\x04uses\x18\x07 \x01(\x04\x12\r\n\x05image\x18\x08 \x01(\t\x12\x0f\n\x07\x63ommand\x18\t \x01(\t\x12\x0e\n\x06status\x18\n \x01(\t\x12\x0e\n\x06shared\x18\x0b \x01(\x08\"{\n\rNodeDiskUsage\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12)\n\x05kinds\x18\x02 \x03(\x0b\x32\x1a.swarmlet.v1.DiskUsageKind\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x1f\n\x04\x64isk\x18\x04 \x01(\x0b\x32\x11.swarmlet.v1.Disk\"\x85\x01\n\x0cPruneOptions\x12\x12\n\nall_images\x18\x01 \x01(\x08\x12\x0f\n\x07volumes\x18\x02 \x01(\x08\x12)\n\x05until\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06labels\x18\x04 \x03(\t\x12\x15\n\rwithout_label\x18\x05 \x01(\t\"z\n\nNodePruned\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncontainers\x18\x02 \x03(\t\x12\x0e\n\x06images\x18\x03 \x03(\t\x12\x0f\n\x07volumes\x18\x04 \x03(\t\x12\x17\n\x0freclaimed_bytes\x18\x05 \x01(\x04\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"\x94\x01\n\rVolumeReceipt\x12\x36\n\x06labels\x18\x01 \x03(\x0b\x32&.swarmlet.v1.VolumeReceipt.LabelsEntry\x12\x1c\n\x14\x61llows_outside_links\x18\x02 \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x9e\x01\n\nVolumeCall\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07move_id\x18\x02 \x01(\t\x12\x11\n\x07inspect\x18\x03 \x01(\x08H\x00\x12\x10\n\x06\x65xport\x18\x04 \x01(\x08H\x00\x12-\n\x07receive\x18\x05 \x01(\x0b\x32\x1a.swarmlet.v1.VolumeReceiptH\x00\x12\x10\n\x06remove\x18\x06 \x01(\x08H\x00\x42\x0b\n\toperation\"\xcc\x01\n\x0bVolumeFacts\x12\x0e\n\x06\x65xists\x18\x01 \x01(\x08\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x12\n\nfree_bytes\x18\x03 \x01(\x04\x12\x34\n\x06labels\x18\x04 \x03(\x0b\x32$.swarmlet.v1.VolumeFacts.LabelsEntry\x12\x0f\n\x07move_id\x18\x05 \x01(\t\x12\x0f\n\x07writers\x18\x06 \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"y\n\x0cVolumeAnswer\x12\'\n\x05\x66\x61\x63ts\x18\x01 \x01(\x0b\x32\x18.swarmlet.v1.VolumeFacts\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07warning\x18\x03 \x01(\t\x12\x0f\n\x07is_done\x18\x04 \x01(\x08\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\t\"@\n\x08\x45xecCall\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.ExecSpec\"B\n\tStatsCall\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x0e\n\x06\x66ollow\x18\x03 \x01(\x08\" \n\rDiskUsageCall\x12\x0f\n\x07verbose\x18\x01 \x01(\x08\"\x87\x02\n\tAgentCall\x12\n\n\x02id\x18\x01 \x01(\t\x12%\n\x04\x65xec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.ExecCallH\x00\x12\'\n\x05stats\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.StatsCallH\x00\x12\x30\n\ndisk_usage\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.DiskUsageCallH\x00\x12*\n\x05prune\x18\x05 \x01(\x0b\x32\x19.swarmlet.v1.PruneOptionsH\x00\x12)\n\x06volume\x18\x0f \x01(\x0b\x32\x17.swarmlet.v1.VolumeCallH\x00\x12\r\n\x05\x63lose\x18\x06 \x01(\x08\x42\x06\n\x04\x63\x61ll\"\x97\x02\n\x0b\x41gentAnswer\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\t\x12\x11\n\x07refusal\x18\x02 \x01(\tH\x00\x12\'\n\x04\x65xec\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.ExecOutputH\x00\x12\'\n\x05stats\x18\x04 \x01(\x0b\x32\x16.swarmlet.v1.NodeStatsH\x00\x12\x30\n\ndisk_usage\x18\x05 \x01(\x0b\x32\x1a.swarmlet.v1.NodeDiskUsageH\x00\x12)\n\x06pruned\x18\x06 \x01(\x0b\x32\x17.swarmlet.v1.NodePrunedH\x00\x12+\n\x06volume\x18\x0f \x01(\x0b\x32\x19.swarmlet.v1.VolumeAnswerH\x00\x42\x08\n\x06\x61nswer\"\xdb\x01\n\x05\x45vent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x36\n\nattributes\x18\x04 \x03(\x0b\x32\".swarmlet.v1.Event.AttributesEntry\x12(\n\x04time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05index\x18\x06 \x01(\x04\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmlet.api.v1.operations_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_VOLUMERECEIPT_LABELSENTRY']._loaded_options = None
+  _globals['_VOLUMERECEIPT_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_VOLUMEFACTS_LABELSENTRY']._loaded_options = None
+  _globals['_VOLUMEFACTS_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_EVENT_ATTRIBUTESENTRY']._loaded_options = None
   _globals['_EVENT_ATTRIBUTESENTRY']._serialized_options = b'8\001'
   _globals['_TERMINALSIZE']._serialized_start=113
@@ -40,37 +44,49 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXECSPEC']._serialized_start=161
   _globals['_EXECSPEC']._serialized_end=333
   _globals['_EXECINPUT']._serialized_start=335
-  _globals['_EXECINPUT']._serialized_end=439
-  _globals['_EXECSTARTED']._serialized_start=441
-  _globals['_EXECSTARTED']._serialized_end=501
-  _globals['_EXECOUTPUT']._serialized_start=503
-  _globals['_EXECOUTPUT']._serialized_end=627
-  _globals['_TASKSTATS']._serialized_start=630
-  _globals['_TASKSTATS']._serialized_end=864
-  _globals['_NODESTATS']._serialized_start=866
-  _globals['_NODESTATS']._serialized_end=933
-  _globals['_DISKUSAGEKIND']._serialized_start=936
-  _globals['_DISKUSAGEKIND']._serialized_end=1086
-  _globals['_DISKUSAGEITEM']._serialized_start=1089
-  _globals['_DISKUSAGEITEM']._serialized_end=1342
-  _globals['_NODEDISKUSAGE']._serialized_start=1344
-  _globals['_NODEDISKUSAGE']._serialized_end=1467
-  _globals['_PRUNEOPTIONS']._serialized_start=1470
-  _globals['_PRUNEOPTIONS']._serialized_end=1603
-  _globals['_NODEPRUNED']._serialized_start=1605
-  _globals['_NODEPRUNED']._serialized_end=1727
-  _globals['_EXECCALL']._serialized_start=1729
-  _globals['_EXECCALL']._serialized_end=1793
-  _globals['_STATSCALL']._serialized_start=1795
-  _globals['_STATSCALL']._serialized_end=1861
-  _globals['_DISKUSAGECALL']._serialized_start=1863
-  _globals['_DISKUSAGECALL']._serialized_end=1895
-  _globals['_AGENTCALL']._serialized_start=1898
-  _globals['_AGENTCALL']._serialized_end=2118
-  _globals['_AGENTANSWER']._serialized_start=2121
-  _globals['_AGENTANSWER']._serialized_end=2355
-  _globals['_EVENT']._serialized_start=2358
-  _globals['_EVENT']._serialized_end=2577
-  _globals['_EVENT_ATTRIBUTESENTRY']._serialized_start=2528
-  _globals['_EVENT_ATTRIBUTESENTRY']._serialized_end=2577
+  _globals['_EXECINPUT']._serialized_end=457
+  _globals['_EXECSTARTED']._serialized_start=459
+  _globals['_EXECSTARTED']._serialized_end=519
+  _globals['_EXECOUTPUT']._serialized_start=521
+  _globals['_EXECOUTPUT']._serialized_end=645
+  _globals['_TASKSTATS']._serialized_start=648
+  _globals['_TASKSTATS']._serialized_end=882
+  _globals['_NODESTATS']._serialized_start=884
+  _globals['_NODESTATS']._serialized_end=951
+  _globals['_DISKUSAGEKIND']._serialized_start=954
+  _globals['_DISKUSAGEKIND']._serialized_end=1104
+  _globals['_DISKUSAGEITEM']._serialized_start=1107
+  _globals['_DISKUSAGEITEM']._serialized_end=1360
+  _globals['_NODEDISKUSAGE']._serialized_start=1362
+  _globals['_NODEDISKUSAGE']._serialized_end=1485
+  _globals['_PRUNEOPTIONS']._serialized_start=1488
+  _globals['_PRUNEOPTIONS']._serialized_end=1621
+  _globals['_NODEPRUNED']._serialized_start=1623
+  _globals['_NODEPRUNED']._serialized_end=1745
+  _globals['_VOLUMERECEIPT']._serialized_start=1748
+  _globals['_VOLUMERECEIPT']._serialized_end=1896
+  _globals['_VOLUMERECEIPT_LABELSENTRY']._serialized_start=1851
+  _globals['_VOLUMERECEIPT_LABELSENTRY']._serialized_end=1896
+  _globals['_VOLUMECALL']._serialized_start=1899
+  _globals['_VOLUMECALL']._serialized_end=2057
+  _globals['_VOLUMEFACTS']._serialized_start=2060
+  _globals['_VOLUMEFACTS']._serialized_end=2264
+  _globals['_VOLUMEFACTS_LABELSENTRY']._serialized_start=1851
+  _globals['_VOLUMEFACTS_LABELSENTRY']._serialized_end=1896
+  _globals['_VOLUMEANSWER']._serialized_start=2266
+  _globals['_VOLUMEANSWER']._serialized_end=2387
+  _globals['_EXECCALL']._serialized_start=2389
+  _globals['_EXECCALL']._serialized_end=2453
+  _globals['_STATSCALL']._serialized_start=2455
+  _globals['_STATSCALL']._serialized_end=2521
+  _globals['_DISKUSAGECALL']._serialized_start=2523
+  _globals['_DISKUSAGECALL']._serialized_end=2555
+  _globals['_AGENTCALL']._serialized_start=2558
+  _globals['_AGENTCALL']._serialized_end=2821
+  _globals['_AGENTANSWER']._serialized_start=2824
+  _globals['_AGENTANSWER']._serialized_end=3103
+  _globals['_EVENT']._serialized_start=3106
+  _globals['_EVENT']._serialized_end=3325
+  _globals['_EVENT_ATTRIBUTESENTRY']._serialized_start=3276
+  _globals['_EVENT_ATTRIBUTESENTRY']._serialized_end=3325
 # @@protoc_insertion_point(module_scope)

@@ -105,8 +105,11 @@ class ExecInput(_message.Message):
     STDIN_FIELD_NUMBER: _builtins.int
     STDIN_CLOSED_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     stdin: _builtins.bytes
     stdin_closed: _builtins.bool
+    commit: _builtins.bool
+    """For a volume that a move has copied: its checksum is right, so it gets its name."""
     @_builtins.property
     def size(self) -> Global___TerminalSize: ...
     def __init__(
@@ -115,12 +118,13 @@ class ExecInput(_message.Message):
         stdin: _builtins.bytes = ...,
         stdin_closed: _builtins.bool = ...,
         size: Global___TerminalSize | None = ...,
+        commit: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["stdin", "stdin_closed", "size"]  # noqa: Y015
+    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["stdin", "stdin_closed", "size", "commit"]  # noqa: Y015
     _WhichOneofArgType_input: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_input) -> _WhichOneofReturnType_input | None: ...
 
@@ -473,6 +477,187 @@ class NodePruned(_message.Message):
 Global___NodePruned: _TypeAlias = NodePruned  # noqa: Y015
 
 @_typing.final
+class VolumeReceipt(_message.Message):
+    """---- a volume's data -----------------------------------------------------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LABELS_FIELD_NUMBER: _builtins.int
+    ALLOWS_OUTSIDE_LINKS_FIELD_NUMBER: _builtins.int
+    allows_outside_links: _builtins.bool
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        allows_outside_links: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_outside_links", b"allows_outside_links", "labels", b"labels"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeReceipt: _TypeAlias = VolumeReceipt  # noqa: Y015
+
+@_typing.final
+class VolumeCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    INSPECT_FIELD_NUMBER: _builtins.int
+    EXPORT_FIELD_NUMBER: _builtins.int
+    RECEIVE_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    move_id: _builtins.str
+    """Set for the steps of a move: nothing may write to the volume, both sides answer with a checksum,
+    and only a volume that this move made is replaced or removed.
+    """
+    inspect: _builtins.bool
+    export: _builtins.bool
+    remove: _builtins.bool
+    @_builtins.property
+    def receive(self) -> Global___VolumeReceipt:
+        """The archive comes as the call's input."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        move_id: _builtins.str = ...,
+        inspect: _builtins.bool = ...,
+        export: _builtins.bool = ...,
+        receive: Global___VolumeReceipt | None = ...,
+        remove: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "operation", b"operation", "receive", b"receive", "remove", b"remove"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "move_id", b"move_id", "name", b"name", "operation", b"operation", "receive", b"receive", "remove", b"remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove"]  # noqa: Y015
+    _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
+
+Global___VolumeCall: _TypeAlias = VolumeCall  # noqa: Y015
+
+@_typing.final
+class VolumeFacts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    EXISTS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    WRITERS_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
+    size_bytes: _builtins.int
+    free_bytes: _builtins.int
+    """Of the disk that has the engine's volumes."""
+    move_id: _builtins.str
+    """Of the move that made it."""
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of running containers, other than those of tasks, that may write to it."""
+
+    def __init__(
+        self,
+        *,
+        exists: _builtins.bool = ...,
+        size_bytes: _builtins.int = ...,
+        free_bytes: _builtins.int = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        move_id: _builtins.str = ...,
+        writers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "free_bytes", b"free_bytes", "labels", b"labels", "move_id", b"move_id", "size_bytes", b"size_bytes", "writers", b"writers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeFacts: _TypeAlias = VolumeFacts  # noqa: Y015
+
+@_typing.final
+class VolumeAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FACTS_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next part of a tar archive."""
+    warning: _builtins.str
+    is_done: _builtins.bool
+    """The archive is complete, or the volume is made or removed."""
+    checksum: _builtins.str
+    @_builtins.property
+    def facts(self) -> Global___VolumeFacts: ...
+    def __init__(
+        self,
+        *,
+        facts: Global___VolumeFacts | None = ...,
+        data: _builtins.bytes = ...,
+        warning: _builtins.str = ...,
+        is_done: _builtins.bool = ...,
+        checksum: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "data", b"data", "facts", b"facts", "is_done", b"is_done", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeAnswer: _TypeAlias = VolumeAnswer  # noqa: Y015
+
+@_typing.final
 class ExecCall(_message.Message):
     """---- a manager's call to an agent ----------------------------------------"""
 
@@ -556,6 +741,7 @@ class AgentCall(_message.Message):
     STATS_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     close: _builtins.bool
@@ -570,6 +756,8 @@ class AgentCall(_message.Message):
     def disk_usage(self) -> Global___DiskUsageCall: ...
     @_builtins.property
     def prune(self) -> Global___PruneOptions: ...
+    @_builtins.property
+    def volume(self) -> Global___VolumeCall: ...
     def __init__(
         self,
         *,
@@ -578,13 +766,14 @@ class AgentCall(_message.Message):
         stats: Global___StatsCall | None = ...,
         disk_usage: Global___DiskUsageCall | None = ...,
         prune: Global___PruneOptions | None = ...,
+        volume: Global___VolumeCall | None = ...,
         close: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "prune", b"prune", "stats", b"stats"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "prune", b"prune", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "prune", b"prune", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "prune", b"prune", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune", "volume"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -600,6 +789,7 @@ class AgentAnswer(_message.Message):
     STATS_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     PRUNED_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     """In the first one."""
     refusal: _builtins.str
@@ -612,6 +802,8 @@ class AgentAnswer(_message.Message):
     def disk_usage(self) -> Global___NodeDiskUsage: ...
     @_builtins.property
     def pruned(self) -> Global___NodePruned: ...
+    @_builtins.property
+    def volume(self) -> Global___VolumeAnswer: ...
     def __init__(
         self,
         *,
@@ -621,12 +813,13 @@ class AgentAnswer(_message.Message):
         stats: Global___NodeStats | None = ...,
         disk_usage: Global___NodeDiskUsage | None = ...,
         pruned: Global___NodePruned | None = ...,
+        volume: Global___VolumeAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned"]  # noqa: Y015
+    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned", "volume"]  # noqa: Y015
     _WhichOneofArgType_answer: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_answer) -> _WhichOneofReturnType_answer | None: ...
 

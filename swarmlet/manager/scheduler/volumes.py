@@ -12,7 +12,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.volumes import SHARED, VolumeKey
+from swarmlet.api.volumes import SHARED, VolumeKey, is_moving
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
@@ -85,6 +85,9 @@ class Bindings:
         return {node_id for replica, node_id in nodes.items() if replica != key.replica}
 
     def _bind(self, binding: Binding, key: VolumeKey, claim: pb.VolumeClaim | None, task: pb.Task) -> None:
+        if claim is not None and is_moving(claim):
+            target = self._view.hostname(claim.move.target_node_id)
+            raise _Undecided(f"waits while its volume {key.name} is moved to {target}")
         if claim is not None:
             node_id, hostname = claim.spec.node_id, claim.spec.hostname
         else:
@@ -159,9 +162,11 @@ class Bindings:
 
 
 def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
-    """Claims the volumes for the node; False, with nothing written, if one is claimed for another by now."""
+    """Claims the volumes for the node; False, with nothing written, if one is not there by now."""
     claims = (tx.get(pb.VolumeClaim, key.claim_id) for key in keys)
-    if any(c is not None and not c.spec.released and c.spec.node_id != node.id for c in claims):
+    if any(
+        c is not None and not c.spec.released and (c.spec.node_id != node.id or is_moving(c)) for c in claims
+    ):
         return False
     for key in keys:
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)

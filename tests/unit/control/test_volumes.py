@@ -4,30 +4,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.control.eventwords import events_of, is_event
-from tests.builders import a_cluster, a_node, a_service, a_task
-from tests.unit.control.fakes import make_desk
-
-
-def a_host(name, *volumes):
-    node = a_node(name, id=name)
-    node.description.volumes.CopyFrom(pb.VolumeInventory(names=volumes, is_complete=True))
-    return node
-
-
-def a_database(*, read_only=False, **placement):
-    service = a_service("db")
-    template = service.spec.task_template
-    template.placement.MergeFrom(pb.Placement(**placement))
-    template.container_spec.mounts.add(
-        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d", read_only=read_only
-    )
-    return service
-
-
-def desk_with(*objects, level=VOLUME_CLAIMS_LEVEL):
-    return make_desk(a_cluster(feature_level=level), a_host("a", "data", "logs"), a_host("b"), *objects)
+from tests.builders import a_task
+from tests.unit.control.volumes import a_database, desk_with
 
 
 def running(service):

@@ -1,0 +1,236 @@
+"""A directory as a tar stream and back, by the host's GNU tar; and a checksum of all that a copy must keep.
+
+Python's tarfile writes neither holes nor extended attributes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import hashlib
+import os
+import stat
+import subprocess
+import tempfile
+import threading
+import zlib
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import IO, TypeVar
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+
+CHUNK_BYTES = 512 << 10
+TRANSFERS_MAX = 8
+"""Each has one thread at a time."""
+
+_KEEP_ALL = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--xattrs-exclude=security.selinux")
+_END_OF_ARCHIVE = bytes(1024)
+_ZEROS = bytes(CHUNK_BYTES)
+_MESSAGE_BYTES_MAX = 600
+
+T = TypeVar("T")
+_threads = ThreadPoolExecutor(TRANSFERS_MAX, "archive")
+
+
+class ChangedWhileRead(FailedPrecondition):
+    """The archive is complete, but some of its files were written to meanwhile."""
+
+
+async def pack(directory: Path) -> AsyncGenerator[bytes, None]:
+    """Raises FailedPrecondition; ChangedWhileRead only after the last chunk."""
+    # Without access and change times, which no copy keeps.
+    options = ("--create", "--sparse", "--format=posix", "--pax-option=delete=atime,delete=ctime", ".")
+    async with _tar(directory, *options) as (tar, messages):
+        assert tar.stdout is not None
+        while chunk := await _in_thread(tar.stdout.read, CHUNK_BYTES):
+            yield chunk
+        if status := await _in_thread(tar.wait):
+            raise (ChangedWhileRead if status == 1 else FailedPrecondition)(_first_lines(messages))
+
+
+async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> None:
+    """Into an empty directory; tar writes nothing outside it. Raises InvalidArgument, FailedPrecondition."""
+    async with _tar(directory, "--extract", "--same-owner", "--same-permissions") as (tar, messages):
+        assert tar.stdin is not None
+        tail = b""
+        # It stops reading at the end of the archive, and at some errors.
+        with suppress(BrokenPipeError):
+            async for chunk in chunks:
+                tail = (tail + chunk[-len(_END_OF_ARCHIVE) :])[-len(_END_OF_ARCHIVE) :]
+                await _in_thread(tar.stdin.write, chunk)
+            await _in_thread(tar.stdin.close)
+        status = await _in_thread(tar.wait)
+        messages.seek(0)
+        # Also what tar only warns of: an absolute path, an attribute that the disk cannot store.
+        if status or messages.read(1):
+            raise InvalidArgument(f"cannot unpack the archive: {_first_lines(messages)}")
+        if tail != _END_OF_ARCHIVE:
+            raise InvalidArgument("the archive is cut off, or has other data after its end")
+
+
+async def check_links(directory: Path) -> None:
+    """Raises InvalidArgument for a symbolic link that leads out of the directory."""
+
+    def check(entries: Iterator[tuple[str, os.stat_result]]) -> None:
+        root = directory.resolve()
+        for name, status in entries:
+            if stat.S_ISLNK(status.st_mode) and not Path(os.path.realpath(root / name)).is_relative_to(root):
+                raise InvalidArgument(
+                    f"{name!r} in the archive is a link to {str((root / name).readlink())!r}, outside the "
+                    "volume; if that is meant, use --allow-outside-links"
+                )
+
+    await _walking(directory, check)
+
+
+async def used_bytes(directory: Path) -> int:
+    """On disk: without holes, and a file with several names once."""
+    return await _walking(
+        directory, lambda entries: sum({s.st_ino: s.st_blocks for _, s in entries}.values()) * 512
+    )
+
+
+async def checksum(directory: Path) -> str:
+    """Of names, types, modes, owners, times, hard and symbolic links, extended attributes and contents."""
+
+    def digest(entries: Iterator[tuple[str, os.stat_result]]) -> str:
+        total = hashlib.sha256()
+        first_names: dict[int, str] = {}
+        for name, status in entries:
+            path = f"{directory}/{name}"
+            facts: list[object] = [name, status.st_mode, status.st_uid, status.st_gid, int(status.st_mtime)]
+            if stat.S_ISSOCK(status.st_mode):
+                # No archive has one.
+                continue
+            if stat.S_ISLNK(status.st_mode):
+                facts.append(os.readlink(path))  # noqa: PTH115 - a Path would normalize the target
+            elif stat.S_ISREG(status.st_mode):
+                first = first_names.setdefault(status.st_ino, name) if status.st_nlink > 1 else name
+                facts += [
+                    first,
+                    status.st_size,
+                    _content_checksum(path, status.st_size) if first == name else 0,
+                ]
+            total.update(ascii([*facts, _attributes(path)]).encode())
+        return total.hexdigest()
+
+    return await _walking(directory, digest)
+
+
+async def sync(directory: Path) -> None:
+    """Returns when everything on the directory's file system is on disk. Raises FailedPrecondition."""
+    command = ["sync", "--file-system", str(directory)]
+    done = await _in_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
+    if done.returncode:
+        raise FailedPrecondition(done.stderr.strip())
+
+
+@asynccontextmanager
+async def _tar(
+    directory: Path, mode: str, *options: str
+) -> AsyncIterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
+    is_packing = mode == "--create"
+    quiet = ("--warning=no-file-ignored", "--warning=no-timestamp", "--warning=no-unknown-keyword")
+    with tempfile.TemporaryFile() as messages:
+        try:
+            tar = subprocess.Popen(  # noqa: ASYNC220 - the loop's own way forks, which gRPC's threads do not survive
+                [
+                    "tar",
+                    mode,
+                    "--file=-",
+                    "--blocking-factor=128",
+                    f"--directory={directory}",
+                    *_KEEP_ALL,
+                    *quiet,
+                    *options,
+                ],
+                stdin=subprocess.DEVNULL if is_packing else subprocess.PIPE,
+                stdout=subprocess.PIPE if is_packing else subprocess.DEVNULL,
+                stderr=messages,
+                env={"LC_ALL": "C", "PATH": os.environ.get("PATH", os.defpath)},
+            )
+        except OSError as error:
+            raise FailedPrecondition(
+                f"cannot run tar ({error.strerror}): install GNU tar on the node"
+            ) from error
+        pipe = tar.stdout or tar.stdin
+        assert pipe is not None
+        try:
+            with suppress(PermissionError):
+                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 2 * CHUNK_BYTES)
+            yield tar, messages
+        finally:
+            tar.kill()
+            await _in_thread(tar.wait)
+            with suppress(BrokenPipeError):
+                pipe.close()
+
+
+def _first_lines(messages: IO[bytes]) -> str:
+    messages.seek(0)
+    lines = messages.read(_MESSAGE_BYTES_MAX).decode(errors="replace").splitlines()
+    return "; ".join(line.removeprefix("tar: ") for line in lines[:2]) or "tar was killed"
+
+
+async def _in_thread(work: Callable[..., T], *arguments: object) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
+
+
+async def _walking(directory: Path, work: Callable[[Iterator[tuple[str, os.stat_result]]], T]) -> T:
+    """Runs `work` in a thread, on all entries in a fixed order. Raises FailedPrecondition."""
+    is_cancelled = threading.Event()
+
+    def entries() -> Iterator[tuple[str, os.stat_result]]:
+        waiting = ["."]
+        while waiting and not is_cancelled.is_set():
+            name = waiting.pop()
+            # A running task may remove files meanwhile.
+            with suppress(FileNotFoundError):
+                status = os.lstat(f"{directory}/{name}")
+                if stat.S_ISDIR(status.st_mode):
+                    waiting += sorted(f"{name}/{each}" for each in os.listdir(f"{directory}/{name}"))  # noqa: PTH208
+                yield name, status
+
+    try:
+        return await _in_thread(work, entries())
+    except OSError as error:
+        raise FailedPrecondition(f"cannot read {error.filename}: {error.strerror}") from error
+    finally:
+        is_cancelled.set()
+
+
+def _content_checksum(path: str, size_bytes: int) -> int:
+    """Skips blocks of zeros, whether they are holes or not: file systems differ in that."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    crc = offset = 0
+    try:
+        while offset < size_bytes:
+            block = os.pread(descriptor, min(CHUNK_BYTES, size_bytes - offset), offset)
+            if not _ZEROS.startswith(block):
+                crc = zlib.crc32(block, zlib.crc32(offset.to_bytes(8), crc))
+                offset += CHUNK_BYTES
+                continue
+            try:
+                offset = os.lseek(descriptor, offset + CHUNK_BYTES, os.SEEK_DATA) // CHUNK_BYTES * CHUNK_BYTES
+            except OSError as error:
+                if error.errno != errno.ENXIO:
+                    raise
+                break
+        return crc
+    finally:
+        os.close(descriptor)
+
+
+def _attributes(path: str) -> list[tuple[str, bytes]]:
+    """Without the SELinux label, which each host gives by its own policy."""
+    try:
+        names = sorted(set(os.listxattr(path, follow_symlinks=False)) - {"security.selinux"})
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []
+    return [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]

@@ -1,0 +1,191 @@
+"""A pinned PostgreSQL keeps every acknowledged row, on three hosts with engines."""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from dataclasses import dataclass
+
+import pytest
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import hosts
+from swarmlet.lab.cluster import Lab
+from tests.e2e.conftest import Commands, running_lab
+from tests.engine.engine import EngineMissing
+from tests.network import postgres
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+
+NODES = ("manager1", "manager2", "manager3")
+STACK = f"""
+services:
+  db:
+    image: postgres-test:1
+    command: [/start]
+    user: "70:70"
+    stop_signal: SIGINT
+    ports: ["{postgres.PORT}:5432"]
+    volumes: ["data:/data"]
+    deploy: {{update_config: {{monitor: 1s}}, restart_policy: {{delay: 1s}}}}
+    x-swarmlet: {{pin_volumes: true}}
+volumes: {{data: {{}}}}
+"""
+
+
+@dataclass
+class Shop:
+    lab: Commands
+    writer: postgres.Writer
+
+    def deploy(self):
+        self.lab.swarmlet("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=STACK)
+
+    def copies(self, name="shop_data"):
+        """The claim of each node's copy."""
+        listed = self.lab.swarmlet("volume", "ls", "-f", f"name={name}", "--format", "{{.Node}}={{.Claim}}")
+        return dict(line.split("=") for line in listed.splitlines())
+
+    def home(self):
+        (home,) = (node for node, claim in self.copies().items() if claim)
+        return home
+
+    def free_node(self, *, but=()):
+        """A node that is not the volume's, and has no old copy."""
+        node = next(name for name in NODES if name not in (self.home(), *but))
+        if node in self.copies():
+            self.lab.swarmlet("volume", "rm", "--node", node, "shop_data")
+            self.lab.until(lambda: node not in self.copies(), "the old copy gone")
+        return node
+
+    def assert_serves_all_rows_on(self, node):
+        count = len(self.writer.acknowledged)
+        self.lab.until(lambda: len(self.writer.acknowledged) > count + 2, "new rows", timeout=180)
+        acknowledged = set(self.writer.acknowledged)
+        stored = self.lab.until(lambda: self.writer.query("select n from rows"), "the rows")
+        assert acknowledged - set(map(int, stored.split())) == set()
+        assert [task["Node"] for task in self.lab.tasks("shop_db")] == [node] == [self.home()]
+
+    def run(self, *words, **options):
+        """For commands whose input or output is not text."""
+        command = [sys.executable, "-m", "swarmlet", "-H", self.lab.host, *words]
+        return subprocess.run(command, capture_output=True, timeout=120, **options)
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    image = tmp_path_factory.mktemp("postgres") / "image.tar"
+    try:
+        hosts.require()
+        postgres.write_image(image)
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    with running_lab("--hosts", "--managers", "3", runtime="docker") as lab:
+        hosted = Lab.load(lab.directory)
+        hosted.load_image(image, "postgres-test:1")
+        lab.lab("exec", "manager2", "--", "docker", "volume", "create", "shop_data")
+        with postgres.Writer([node.address for node in hosted.layout.nodes]) as writer:
+            shop = Shop(lab, writer)
+            lab.until(shop.copies, "the volume that was made by hand")
+            shop.deploy()
+            shop.assert_serves_all_rows_on("manager2")
+            yield shop
+
+
+def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop):
+    lab, home = shop.lab, shop.home()
+
+    def waits(why):
+        text = f"waits for {home}, which has its volume shop_data (the node is {why})"
+        lab.until(lambda: text in lab.swarmlet("service", "ps", "--no-trunc", "shop_db"), text)
+
+    lab.lab("kill", home)
+    lab.use_live_manager()
+    waits("down")
+    lab.mend()
+    shop.assert_serves_all_rows_on(home)
+
+    said = lab.swarmlet("node", "update", "--availability", "drain", home, errors=True)
+    assert "the node has the pinned volume shop_data" in said
+    waits("drained")
+    lab.swarmlet("stack", "rm", "shop")
+    lab.swarmlet("node", "update", "--availability", "active", home)
+    shop.deploy()
+    shop.assert_serves_all_rows_on(home)
+
+
+def test_database_moves_and_its_old_copy_stays_until_it_is_removed(shop):
+    lab, source, target = shop.lab, shop.home(), shop.free_node()
+
+    said = lab.swarmlet("volume", "move", "shop_data", target, timeout=180)
+
+    assert f"swarmlet volume rm --node {source} shop_data" in said
+    shop.assert_serves_all_rows_on(target)
+    assert shop.copies() == {source: "", target: "pinned"}
+    (found,) = json.loads(lab.swarmlet("volume", "inspect", "shop_data"))
+    assert (found["Node"], found["Services"]) == (target, ["shop_db"]) and found["Size"] > 10**7
+    assert "has a volume shop_data already" in lab.swarmlet("volume", "move", "shop_data", source, fails=True)
+    assert "choose one with --node" in lab.swarmlet("volume", "rm", "shop_data", fails=True)
+    assert "in use by service shop_db" in lab.swarmlet(
+        "volume", "rm", "--node", target, "shop_data", fails=True
+    )
+    lab.swarmlet("volume", "rm", "--node", source, "shop_data")
+    lab.until(lambda: shop.copies() == {target: "pinned"}, "one copy")
+
+
+def an_archive(name, data=b"", **fields):
+    entry, archive = tarfile.TarInfo(name), io.BytesIO()
+    entry.size = len(data)
+    for field, value in fields.items():
+        setattr(entry, field, value)
+    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+        tar.addfile(entry, io.BytesIO(data))
+    return archive.getvalue()
+
+
+def test_volume_is_imported_and_exported_through_any_manager(shop, tmp_path):
+    data = os.urandom(3 << 20)
+    shop.lab.host = next(node["host"] for node in shop.lab.status().values() if not node["leader"])
+    importing = ("volume", "import", "--node", "manager3", "photos", "-")
+
+    refused = shop.run(*importing, input=an_archive("link", type=tarfile.SYMTYPE, linkname="/etc"))
+    assert b"outside the volume" in refused.stderr and refused.returncode == 1
+    assert shop.run(*importing, input=an_archive("one", data, uid=7)).stdout == b"photos\n"
+    assert b"has a volume photos already" in shop.run(*importing, input=an_archive("two")).stderr
+    shop.lab.until(lambda: shop.copies("photos"), "the volume in the list")
+    shop.lab.swarmlet("volume", "export", "--output", str(tmp_path / "photos.tar"), "photos")
+
+    with tarfile.open(tmp_path / "photos.tar") as tar:
+        assert tar.getnames() == [".", "./one"]
+        assert (tar.getmember("./one").uid, tar.extractfile("./one").read()) == (7, data)
+    volumes = shop.lab.lab("exec", "manager3", "--", "docker", "volume", "ls", "-q").split()
+    assert set(volumes) <= {"photos", "shop_data"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["source", "target", "leader", "nobody, but it is cancelled"])
+def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
+    lab = shop.lab
+    ballast = "[ -e /data/ballast ] || busybox yes | busybox head -c 600000000 >/data/ballast"
+    lab.swarmlet("service", "exec", "shop_db", "busybox", "sh", "-c", ballast)
+    if shop.home() == lab.leader():
+        lab.swarmlet("volume", "move", "shop_data", shop.free_node(), timeout=300)
+    leader, source = lab.leader(), shop.home()
+    target = shop.free_node(but=[leader])
+
+    lab.swarmlet("volume", "move", "--detach", "shop_data", target)
+    lab.until(lambda: shop.copies()[source] != "moving (0%)", "a copy under way")
+    assert shop.copies()[source].startswith("moving")
+    if killed := {"source": source, "target": target, "leader": leader}.get(victim):
+        lab.lab("kill", killed)
+        lab.use_live_manager()
+    else:
+        lab.swarmlet("volume", "move", "--cancel", "shop_data")
+    lab.until(lambda: not shop.copies()[source].startswith("moving"), "the move's end", timeout=300)
+    lab.mend()
+
+    shop.assert_serves_all_rows_on(target if victim == "leader" else source)
+    volumes = ("exec", target, "--", "docker", "volume", "ls", "-q", "-f", "label=io.swarmlet.staging")
+    lab.until(lambda: not lab.lab(*volumes).strip(), "no half copy")
