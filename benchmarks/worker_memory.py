@@ -1,0 +1,35 @@
+"""The resident memory of a worker's daemon with an engine and five tasks, on an overlay and a published port.
+
+Needs root and what `lab up --hosts` needs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+
+import psutil
+
+from benchmarks.harness import Board, Report, create, run, service_spec
+from benchmarks.overlay_lab import IMAGE, create_network, overlay_lab
+
+TASKS = 5
+SETTLE_SECONDS = 15.0
+
+
+async def measure(_options: argparse.Namespace, report: Report) -> None:
+    async with overlay_lab(managers=1, workers=1) as lab, Board(lab) as board:
+        spec = service_spec("web", [IMAGE, "sleep", "3600"], replicas=TASKS)
+        spec.task_template.placement.constraints.append("node.role==worker")
+        spec.task_template.networks.add(target=await create_network(lab, "back"))
+        spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
+        service_id = await create(lab, spec)
+        await board.until(lambda: len(board.running(service_id)) == TASKS)
+        await asyncio.sleep(SETTLE_SECONDS)
+        for name, at_most in (("worker1", 100.0), ("manager1", None)):
+            resident = sum(psutil.Process(pid).memory_info().rss for pid in lab.daemon_pids(name))
+            report.figure(f"resident memory of {name}", resident / (1 << 20), unit="MiB", at_most=at_most)
+
+
+if __name__ == "__main__":
+    raise SystemExit(run("worker_memory", measure))
