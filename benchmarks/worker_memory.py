@@ -14,7 +14,8 @@ from benchmarks.harness import Board, Report, create, run, service_spec
 from benchmarks.overlay_lab import IMAGE, create_network, overlay_lab
 
 TASKS = 5
-SETTLE_SECONDS = 15.0
+SETTLE_SECONDS = 6.0
+SAMPLES = 12
 
 
 async def measure(_options: argparse.Namespace, report: Report) -> None:
@@ -27,8 +28,12 @@ async def measure(_options: argparse.Namespace, report: Report) -> None:
         await board.until(lambda: len(board.running(service_id)) == TASKS)
         await asyncio.sleep(SETTLE_SECONDS)
         for name, at_most in (("worker1", 100.0), ("manager1", None)):
-            resident = sum(psutil.Process(pid).memory_info().rss for pid in lab.daemon_pids(name))
-            report.figure(f"resident memory of {name}", resident / (1 << 20), unit="MiB", at_most=at_most)
+            (daemon,) = map(psutil.Process, lab.daemon_pids(name))
+            samples = []
+            for _ in range(SAMPLES):
+                samples.append(daemon.memory_info().rss / (1 << 20))
+                await asyncio.sleep(1.0)
+            report.figure(f"resident memory of {name}, maximum", max(samples), unit="MiB", at_most=at_most)
 
 
 if __name__ == "__main__":

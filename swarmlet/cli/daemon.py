@@ -157,6 +157,9 @@ def _parse_restart_grace(text: str) -> timedelta:
 )
 def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: Any) -> NoReturn:
     """Run a node: an agent, and a manager while the node has that role"""
+    from swarmlet.node.memory import skip_unused_imports
+
+    skip_unused_imports()
     _import_structlog()
     from swarmlet.ca.root import CERT_EXPIRY_MIN
     from swarmlet.cli.daemon_commands import DaemonCommands

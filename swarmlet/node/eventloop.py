@@ -14,6 +14,8 @@ from time import monotonic
 
 import uvloop
 
+from swarmlet.node.memory import tune_allocator
+
 _SWITCH_SECONDS = 0.001
 _THRESHOLDS = (700, 1, 3)
 """Lower than the defaults, since objects that have survived a collection are not examined again."""
@@ -26,6 +28,7 @@ def run(main: Coroutine[object, object, None]) -> None:
     # gRPC's and the journal's threads have a little to do at every write, and wait that long for the
     # interpreter's lock when the loop is busy.
     sys.setswitchinterval(_SWITCH_SECONDS)
+    tune_allocator()
     with short_collections(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main)
 

@@ -34,6 +34,7 @@ from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.cautions import containers_left_warning, no_answer, way_back
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.identities import IdentityKeeper
+from swarmlet.node.memory import keep_trimmed
 from swarmlet.node.networks import network_of, remembered_tables
 from swarmlet.node.runtimes import start_cleanup
 from swarmlet.node.statedir import Membership, StateDir
@@ -170,6 +171,7 @@ class SwarmNode:
         self._spawn(self._role.run(), "role")
         self._spawn(self._keeper.run(), "certificate")
         self._spawn(self._keep_saved(), "notes")
+        self._spawn(keep_trimmed(lambda: self.manager is None), "memory")
 
     def tell(self, response: pb.SwarmInfoResponse) -> None:
         """Adds this node's own information about itself and its swarm."""

@@ -43,6 +43,22 @@ def test_what_a_worker_loads_for_containers_metrics_and_clients_has_no_code_of_m
     assert of_managers(listed.decode().split()) == []
 
 
+def test_a_daemon_loads_only_the_parts_of_libraries_that_it_asks_for() -> None:
+    program = """if True:
+        import sys
+        from swarmlet.node.memory import skip_unused_imports
+        skip_unused_imports()
+        import swarmlet.network.plane, swarmlet.runtime.docker
+        assert not sys.modules.get("pyroute2.ndb") and not sys.modules.get("charset_normalizer")
+        from pyroute2 import IPVS, IPRoute
+        assert IPRoute is sys.modules["pyroute2.iproute"].IPRoute
+    """
+
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_a_worker_loads_the_code_of_managers_when_it_is_promoted(short_tmp: Path) -> None:
     commands = Commands(short_tmp / "lab")
     size = ("--runtime", "process", "--managers", "1", "--workers", "1")

@@ -90,6 +90,7 @@ class Nft:
         self._library.nft_ctx_output_set_flags(self._context, 0)
         if self._library.nft_run_cmd_from_buffer(self._context, commands.encode()) != 0:
             raise BalancerFailed(f"nftables refused a change: {self._error()}")
+        self._drop_cache()
 
     def write_anew(self, table: str, commands: str) -> int:
         """Writes a table, such as "ip example", in place of the present one.
@@ -127,11 +128,20 @@ class Nft:
             raise BalancerFailed(f"nftables cannot be read: {error}")
         output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
         objects: list[dict[str, Any]] = json.loads(output)["nftables"]
+        self._drop_cache()
         return objects
 
     def close(self) -> None:
         self._free()
         self._context.value = None
+
+    def _drop_cache(self) -> None:
+        """The library caches half a MiB for each table, and reads it again after every change anyway.
+
+        It has no call for this, but does it after any error. Every container has contexts of its own.
+        """
+        self._library.nft_run_cmd_from_buffer(self._context, b"?")
+        self._error()
 
     def _error(self) -> str:
         error: bytes = self._library.nft_ctx_get_error_buffer(self._context)
