@@ -23,7 +23,7 @@ from swarmlet.network.backends import DRAIN_SECONDS
 from swarmlet.network.balancer.base import Address, Balancer
 from swarmlet.network.dns.answers import Responder
 from swarmlet.network.dns.names import NameTable
-from swarmlet.network.dns.upstream import RESOLV_CONF, Nameserver, Upstream, nameservers_of
+from swarmlet.network.dns.upstream import Nameserver, Upstream, node_nameservers
 from swarmlet.network.intended import Intended
 from swarmlet.network.kernel.namespaces import is_sandbox
 from swarmlet.network.sandbox import Sandbox, Wanted
@@ -74,7 +74,7 @@ class Sandboxes:
 
     async def read_nameservers(self) -> None:
         """Reads the node's own nameservers, which answer for names outside of the cluster."""
-        self._nameservers = await asyncio.to_thread(nameservers_of, RESOLV_CONF)
+        self._nameservers = await asyncio.to_thread(node_nameservers)
 
     def enter(self, joined: Joined) -> None:
         """Makes service addresses and names work in the container as soon as its namespace exists."""

@@ -17,7 +17,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.network.attachments import Attachments, Joined
 from swarmlet.network.balancer.libnftables import why_no_ipv6
 from swarmlet.network.dns.answers import Responder
-from swarmlet.network.dns.upstream import RESOLV_CONF, Upstream, nameservers_of
+from swarmlet.network.dns.upstream import Upstream, node_nameservers
 from swarmlet.network.intended import Reader
 from swarmlet.network.kernel.namespaces import is_sandbox
 from swarmlet.network.sandbox import Sandbox
@@ -63,7 +63,7 @@ def _container(joined: Joined, responder: Responder, upstream: Upstream) -> Sand
         make_balancer=None,
         responder=responder,
         upstream=upstream,
-        nameservers=lambda: nameservers_of(RESOLV_CONF) if joined.asks_others else (),
+        nameservers=lambda: node_nameservers() if joined.asks_others else (),
         takes_names=joined.is_guest,
     )
 

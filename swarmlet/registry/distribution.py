@@ -14,14 +14,17 @@ import json
 import re
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import urlsplit
+from urllib.request import getproxies_environment
 
 import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
+from swarmlet.api.enginesettings import EngineSettings
 from swarmlet.api.errors import innermost
 from swarmlet.registry.credentials import decode_stored
 from swarmlet.registry.endpoints import Endpoint, endpoints
@@ -42,6 +45,7 @@ _ACCEPT = ", ".join(
     )
 )
 _CHALLENGE_WORD = re.compile(r"""([^\s,="]+)(?:\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+)))?""")
+_NO_TLS = re.compile("WRONG_VERSION_NUMBER|record layer failure")
 _TOKEN = re.compile(r"[!-~]+")
 _CHUNK_BYTES = 1 << 16
 
@@ -108,6 +112,8 @@ def look_up(
             # Without TLS there may be an answer.
             if not (endpoint.is_mirror or isinstance(error.__cause__, requests.ConnectionError)):
                 break
+    # That a plain-HTTP registry speaks no TLS is not the reason.
+    failures = [failure for failure in failures if not _NO_TLS.search(str(failure))] or failures
     is_away = all(isinstance(failure, RegistryAway) for failure in failures)
     text = "; ".join(dict.fromkeys(map(str, failures)))
     raise (RegistryAway if is_away else RegistryError)(text)
@@ -128,6 +134,9 @@ def _ask_endpoint(
             return _Registry(session, endpoint, name, reference, credentials, deadline).image()
         except requests.ConnectionError as error:
             raise RegistryAway(f"cannot connect to {name}: {innermost(error)}") from error
+        except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
+            # Without the address, which may have a password.
+            raise RegistryError(f"the address of the proxy or token service for {name} is invalid") from None
         except requests.RequestException as error:
             raise RegistryAway(f"{name} does not answer: {innermost(error)}") from None
         except OSError as error:
@@ -183,10 +192,10 @@ class _Registry:
 
     def _read(self, what: str) -> bytes:
         url = f"{self._endpoint.url}/v2/{self._reference.path}/{what}"
-        response = self._ask("GET", url, self._authorization)
+        response = self._ask("GET", url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code == 401 and not self._authorization:
             self._authorization = self._authorized(response.headers.get("WWW-Authenticate", ""))
-            response = self._ask("GET", url, self._authorization)
+            response = self._ask("GET", url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code in (401, 403):
             raise RegistryError(f"{self._name} denies access to {self._reference}")
         if response.status_code == 404:
@@ -221,13 +230,20 @@ class _Registry:
             response = self._ask("POST", realm, data={**asked, **form})
         else:
             response = self._ask("GET", realm, given.basic(), params=asked)
-        if response.status_code != 200:
+        if response.status_code in (401, 403) and not (given.username or given.identity_token):
+            raise RegistryError(f"{self._name} denies access to {self._reference} without credentials")
+        # OAuth refuses a token that has expired with 400.
+        if response.status_code in (401, 403) or (response.status_code == 400 and given.identity_token):
             raise RegistryError(f"{self._name} does not accept the credentials")
+        if response.status_code != 200:
+            raise RegistryError(
+                f"the token service of {self._name} answers with status {response.status_code}"
+            )
         answer = _parse(self._body(response))
         return f"Bearer {answer.get('token') or answer.get('access_token') or ''}"
 
     def _ask(self, method: str, url: str, authorization: str = "", **arguments: Any) -> requests.Response:
-        """`arguments`: `params` or `data`, as for `requests`."""
+        """`arguments`: `headers`, `params` or `data`, as for `requests`."""
 
         def authorize(request: requests.PreparedRequest) -> requests.PreparedRequest:
             if authorization:
@@ -238,12 +254,11 @@ class _Registry:
         return self._session.request(
             method,
             url,
-            headers={"Accept": _ACCEPT},
             # A function, as without one the library takes credentials from ~/.netrc.
             auth=authorize,
             timeout=(min(CONNECT_SECONDS_MAX, left), left),
             stream=True,
-            proxies=_without_proxy(url),
+            proxies=_proxies(url),
             # Said with each request, as REQUESTS_CA_BUNDLE would replace the session's.
             verify=self._endpoint.verify,
             **arguments,
@@ -265,14 +280,21 @@ class _Registry:
         return left
 
 
-def _without_proxy(url: str) -> dict[str, str] | None:
-    """As Go programs do, of which the engine is one: http_proxy is not for the machine itself."""
-    host = urlsplit(url).hostname or ""
-    try:
-        is_here = host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
+def _proxies(url: str) -> dict[str, str] | None:
+    """The proxy for a request, as `requests` takes it: this process's own (None), or else the engine's."""
+    address = urlsplit(url)
+    host = address.hostname or ""
+    # As in Go programs, of which the engine is one.
+    with suppress(ValueError):
+        if host == "localhost" or ipaddress.ip_address(host).is_loopback:
+            return {"no_proxy": host}
+    if {address.scheme, "all"} & getproxies_environment().keys():
         return None
-    return {"no_proxy": host} if is_here else None
+    proxies = EngineSettings().proxies()
+    exceptions = proxies.get("no", "").replace("*.", ".")
+    if address.scheme not in proxies or requests.utils.should_bypass_proxies(url, exceptions):
+        return None
+    return {address.scheme: proxies[address.scheme]}
 
 
 def _challenges(header: str) -> dict[str, dict[str, str]]:

@@ -7,18 +7,16 @@ registries and the directory of certificates.
 from __future__ import annotations
 
 import ipaddress
-import json
 import socket
 import ssl
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
 
+from swarmlet.api.enginesettings import DIRECTORY, EngineSettings
 from swarmlet.registry.reference import HUB
 
-DOCKER_DIRECTORY: Final = Path("/etc/docker")
 _HUB_HOST = "registry-1.docker.io"
 _MACHINE_ITSELF = ("127.0.0.0/8", "::1/128")
 # Where Go programs, as the engine is one, find the system's authorities: Debian, Fedora, SUSE, Alpine.
@@ -74,12 +72,14 @@ def addresses_of(name: str) -> list[Address]:
 
 def endpoints(
     host: str,
-    directory: Path = DOCKER_DIRECTORY,
+    directory: Path = DIRECTORY,
     resolve: Callable[[str], Iterable[Address]] = addresses_of,
 ) -> list[Endpoint]:
     """Where to ask the registry `host` (as in an image's name), in this order."""
-    config = _engine_config(directory)
-    insecure = [_without_scheme(entry) for entry in _texts(config, "insecure-registries")]
+    settings = EngineSettings(directory)
+    insecure = [
+        _without_scheme(entry) for entry in settings.values("insecure-registries", "insecure-registry")
+    ]
 
     def trusted(address: str, *, is_mirror: bool = False) -> Endpoint:
         name = _without_scheme(address)
@@ -95,7 +95,7 @@ def endpoints(
         )
 
     if host == HUB:
-        mirrors = (mirror.rstrip("/") for mirror in _texts(config, "registry-mirrors"))
+        mirrors = (mirror.rstrip("/") for mirror in settings.values("registry-mirrors", "registry-mirror"))
         known = [trusted(mirror, is_mirror=True) for mirror in dict.fromkeys(mirrors) if "://" in mirror]
         return [*known, Endpoint(f"https://{_HUB_HOST}")]
     endpoint = trusted(f"https://{host}")
@@ -123,16 +123,3 @@ def _without_scheme(entry: str) -> str:
     """`http://host:5000/` is how many people write it, and the engine takes it."""
     _, is_url, rest = entry.partition("://")
     return rest.rstrip("/") if is_url else entry
-
-
-def _engine_config(directory: Path) -> dict[str, Any]:
-    try:
-        config = json.loads((directory / "daemon.json").read_text(encoding="utf-8-sig"))
-    except (OSError, ValueError):
-        return {}  # not there, or not for us to read or to complain of
-    return config if isinstance(config, dict) else {}
-
-
-def _texts(config: dict[str, Any], key: str) -> list[str]:
-    entries = config.get(key)
-    return [entry for entry in entries if isinstance(entry, str)] if isinstance(entries, list) else []

@@ -17,6 +17,7 @@ import structlog
 from dnslib import RCODE
 
 from swarmlet.api.addresses import join_address
+from swarmlet.api.enginesettings import EngineSettings
 
 QUERIES_MAX = 256
 TRY_SECONDS = 2.0
@@ -123,6 +124,12 @@ async def _over_tcp(query: bytes, connected: socket.socket) -> bytes:
     if answer[:2] != query[:2]:
         raise EOFError("an answer to another question")
     return answer
+
+
+def node_nameservers() -> list[Nameserver]:
+    """For names outside of the cluster: the engine's `dns` setting, or else the host's servers. Blocking."""
+    configured = EngineSettings().nameservers()[:NAMESERVERS_MAX]
+    return [Nameserver(address) for address in configured] or nameservers_of(RESOLV_CONF)
 
 
 def nameservers_of(path: Path) -> list[Nameserver]:

@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from swarmlet.api import enginesettings
 from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentials, RegistryError, look_up
 from swarmlet.registry.endpoints import Endpoint
 from swarmlet.registry.reference import ImageReference
@@ -73,7 +74,7 @@ def test_an_image_is_looked_up_with_a_token(registry: str, credentials: Credenti
     ("image", "credentials", "text"),
     [
         ("team/web:1", Credentials("web", "wrong-one"), "does not accept the credentials"),
-        ("team/web:1", NOBODY, "does not accept the credentials"),
+        ("team/web:1", NOBODY, "denies access to .* without credentials"),
         ("team/web:2", Credentials("web", PASSWORD), "has no 127"),
     ],
 )
@@ -231,3 +232,44 @@ def test_what_a_mirror_does_not_have_is_asked_of_the_registry_itself(monkeypatch
     assert seen == [None, None]  # without TLS it gets no credentials
     with pytest.raises(RegistryError, match=r"cannot connect to the mirror http.*; .* docker\.io"):
         look_up(ImageReference.parse("web:1"))
+
+
+def test_a_missing_tag_on_a_registry_without_tls_is_the_only_reason(registry: str) -> None:
+    with pytest.raises(RegistryError, match=f"^{registry} has no {registry}/team/web:2$"):
+        look_up(ImageReference.parse(f"{registry}/team/web:2"), Credentials("web", PASSWORD))
+
+
+@pytest.mark.parametrize("status", [200, 429, 503])
+def test_a_token_service_is_not_asked_for_a_manifest_and_its_trouble_is_named(status: int) -> None:
+    def answer(path: str, request: BaseHTTPRequestHandler) -> Answer:
+        if path.startswith("/token"):
+            return 406 if "manifest" in request.headers["Accept"] else status, {}, b'{"token": "abc"}'
+        if request.headers["Authorization"] == "Bearer abc":
+            return 200, {}, LIST
+        return 401, {"WWW-Authenticate": f'Bearer realm="http://{request.headers["Host"]}/token"'}, b""
+
+    with answering(answer) as address:
+        if status == 200:
+            assert look_up(ImageReference.parse(f"{address}/web")).digest == DIGEST
+            return
+        with pytest.raises(RegistryError, match=f"token service of {address} answers with status {status}"):
+            look_up(ImageReference.parse(f"{address}/web"))
+
+
+def test_a_registry_is_asked_through_the_proxy_of_the_engine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("http_proxy", "all_proxy", "no_proxy"):
+        monkeypatch.delenv(name, raising=False)
+        monkeypatch.delenv(name.upper(), raising=False)
+    monkeypatch.setattr(enginesettings, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(enginesettings, "PID_FILE", tmp_path / "none")
+    monkeypatch.setattr("swarmlet.registry.distribution.endpoints", lambda host: [Endpoint(f"http://{host}")])
+    asked: list[str] = []
+
+    with answering(lambda path, _request: asked.append(path) or (200, {}, LIST)) as proxy:
+        (tmp_path / "daemon.json").write_text(json.dumps({"proxies": {"http-proxy": f"http://{proxy}"}}))
+
+        assert look_up(ImageReference.parse("registry.invalid/web")).digest == DIGEST
+
+    assert asked == ["http://registry.invalid/v2/web/manifests/latest"]
