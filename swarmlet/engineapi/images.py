@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import re
 
 from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.answers import answer, refusal
 from swarmlet.engineapi.node import node_of
+from swarmlet.engineapi.versions import version_of
 from swarmlet.registry import credentials
 from swarmlet.registry.reference import ImageReference
 
 AUTH_HEADER = "X-Registry-Auth"
-_DOCKER = re.compile(r"Docker-Client/(\d{1,4})\.")
-_FIRST_WITHOUT_PINNING = 29
-"""From here on `docker service update` leaves it to the server."""
+_CLIENTS_PIN_SINCE = (1, 30)
 
 
 def registry_auth(request: web.Request) -> bytes:
@@ -30,10 +28,9 @@ def registry_auth(request: web.Request) -> bytes:
         raise InvalidArgument(f"invalid {AUTH_HEADER} header: expected JSON in base64url") from None
 
 
-def pins_itself(request: web.Request, *, is_update: bool = False) -> bool:
-    """Whether the client is a `docker` that looks up the digest itself, or was told not to."""
-    client = _DOCKER.match(request.headers.get("User-Agent", ""))
-    return client is not None and not (is_update and int(client[1]) >= _FIRST_WITHOUT_PINNING)
+def pins_itself(request: web.Request) -> bool:
+    """Whether it is up to the client to look up an image's digest. Docker does it only for very old ones."""
+    return version_of(request) >= _CLIENTS_PIN_SINCE
 
 
 async def inspect(request: web.Request) -> web.Response:

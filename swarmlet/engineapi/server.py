@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from swarmlet.engineapi.node import Node
 
-HEAD_BYTES_MAX: Final = 64 * 1024
-"""For a request's first line and for each header: registry tokens and filters are long."""
+HEAD_BYTES_MAX: Final = 1 << 20
+"""For a request's first line and for each header, as in Docker: dockerode repeats a whole spec there."""
 _STOP_SECONDS: Final = 0.2
 
 log = structlog.get_logger(__name__)

@@ -79,7 +79,7 @@ async def update(request: web.Request) -> web.Response:
         keep_unsaid(spec, current.spec, version_of(request))
         before, after = (s.task_template.container_spec.image for s in (current.spec, spec))
         # The same text asks for nothing new, whatever the registry has by now.
-        if before != after and not pins_itself(request, is_update=True):
+        if before != after and not pins_itself(request):
             warnings = await pin_image(node_of(request), spec.task_template, current)
     asked = pb.UpdateServiceRequest(service_id=current.id, version=version, spec=spec, rollback=rollback)
     updated = await control_of(request).update_service(asked)

@@ -48,6 +48,14 @@ async def test_a_socket_that_was_left_over_is_replaced_and_served_to_its_user(pa
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
+async def test_a_large_spec_may_be_repeated_in_the_url_and_in_a_header(path: Path) -> None:
+    """As dockerode does."""
+    spec = "x" * 200_000
+    async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(path))) as session:
+        async with session.get(f"http://docker/services?Env={spec}", headers={"X-Spec": spec}) as response:
+            assert response.status == 200
+
+
 async def test_python_programs_use_it_as_an_engines(path: Path) -> None:
     def use() -> list[object]:
         client = docker.DockerClient(f"unix://{path}", version="auto")

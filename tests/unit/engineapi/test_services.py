@@ -20,6 +20,8 @@ from tests.builders import a_job, a_node, a_service, a_task
 from tests.unit.engineapi.api import Api, an_api
 
 DIGEST = f"sha256:{'a' * 64}"
+OLD = "/v1.29"
+"""The last version whose clients leave it to the server to look up digests."""
 SPEC = {
     "Name": "web",
     "Labels": {"a": "b"},
@@ -272,11 +274,11 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bytes]]:
     return asked
 
 
-async def test_image_is_pinned_for_clients_that_do_not(registry: list[tuple[str, bytes]]) -> None:
+async def test_image_is_pinned_for_old_clients(registry: list[tuple[str, bytes]]) -> None:
     auth = base64.urlsafe_b64encode(json.dumps({"username": "me", "password": "?>"}).encode())
     async with an_api(runtime="docker") as api:
         headers = {"X-Registry-Auth": auth.decode().rstrip("=")}
-        status, made = await api.ask("POST", "/services/create", SPEC, headers=headers)
+        status, made = await api.ask("POST", f"{OLD}/services/create", SPEC, headers=headers)
 
         assert (status, made["Warnings"]) == (201, None)
         assert registry == [("nginx:1", auth)]
@@ -290,7 +292,7 @@ async def test_image_is_pinned_by_a_manager_whose_workers_have_the_engines(
     worker = a_node("worker")
     worker.description.engine.runtime = "docker"
     async with an_api(worker, runtime="process") as api:
-        await api.post("/services/create", SPEC)
+        await api.post(f"{OLD}/services/create", SPEC)
 
         assert stored(api).spec.task_template.container_spec.image == f"nginx:1@{DIGEST}"
 
@@ -302,7 +304,7 @@ async def test_credentials_are_taken_whatever_the_case_of_their_keys(
     given = {"ServerAddress": "example.com", "Username": "me", "Password": "secret"}
     headers = {"X-Registry-Auth": base64.urlsafe_b64encode(json.dumps(given).encode()).decode()}
     async with an_api(runtime="docker") as api:
-        await api.ask("POST", "/services/create", SPEC, headers=headers)
+        await api.ask("POST", f"{OLD}/services/create", SPEC, headers=headers)
 
         auth = stored(api).spec.task_template.container_spec.pull_auth
         assert Credentials.from_header(auth) == Credentials("me", "secret")
@@ -314,10 +316,10 @@ async def test_an_update_without_credentials_asks_the_same_registry_with_the_sto
 ) -> None:
     auth = base64.urlsafe_b64encode(b'{"username": "me"}')
     async with an_api(runtime="docker") as api:
-        await api.ask("POST", "/services/create", SPEC, headers={"X-Registry-Auth": auth.decode()})
+        await api.ask("POST", f"{OLD}/services/create", SPEC, headers={"X-Registry-Auth": auth.decode()})
 
         for image in ("nginx:2", "example.com/nginx:3"):
-            await change(api, json.loads(json.dumps(SPEC).replace("nginx:1", image)))
+            await change(api, json.loads(json.dumps(SPEC).replace("nginx:1", image)), OLD)
 
         assert registry == [("nginx:1", auth), ("nginx:2", auth), ("example.com/nginx:3", b"")]
 
@@ -326,27 +328,21 @@ async def test_platforms_that_a_client_chooses_stay(registry: list[tuple[str, by
     async with an_api(runtime="docker") as api:
         platforms = [{"Architecture": "x86_64", "OS": "linux"}]
         template = {"ContainerSpec": {"Image": "nginx:1"}, "Placement": {"Platforms": platforms}}
-        await api.post("/services/create", {"Name": "web", "TaskTemplate": template})
+        await api.post(f"{OLD}/services/create", {"Name": "web", "TaskTemplate": template})
 
         assert (await api.get("/services/web"))["Spec"]["TaskTemplate"]["Placement"]["Platforms"] == platforms
 
 
-@pytest.mark.parametrize(("client", "is_asked"), [("28.2.2", False), ("29.1.0", True)])
-async def test_docker_asks_itself_but_for_updates_from_29_on(
-    client: str, is_asked: bool, registry: list[tuple[str, bytes]]
+@pytest.mark.parametrize("prefix", ["", "/v1.30", "/v1.52"])
+async def test_images_of_other_clients_are_stored_as_they_are_given(
+    prefix: str, registry: list[tuple[str, bytes]]
 ) -> None:
     async with an_api(runtime="docker") as api:
-        headers = {"User-Agent": f"Docker-Client/{client} (linux)"}
-        await api.ask("POST", "/services/create", SPEC, headers=headers.copy())
+        await api.post(f"{prefix}/services/create", SPEC)
+        await change(api, json.loads(json.dumps(SPEC).replace("nginx:1", "nginx:2")), prefix)
+
         assert registry == []
-        changed = json.loads(json.dumps(SPEC).replace("nginx:1", "nginx:2"))
-
-        for spec in (SPEC, changed):
-            parameters = {"version": str(stored(api).version.index)}
-            await api.ask("POST", "/services/web/update", spec, headers=headers.copy(), params=parameters)
-
-        # The same image again is no question.
-        assert registry == [("nginx:2", b"")] * is_asked
+        assert stored(api).spec.task_template.container_spec.image == "nginx:2"
 
 
 @pytest.mark.parametrize("header", ["nonsense", "W10=", "e30", "\u00e9"])
