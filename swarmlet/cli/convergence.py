@@ -7,9 +7,9 @@ has converged when each of its tasks
   service from a command that fails after a moment, or
 - has exited with 0, and the restart policy, or the job, starts no other task after it;
 
-or when it has no tasks: 0 replicas, or a global service without a node. It has failed when its
-update was paused or rolled back, when a task failed that will not be replaced, and when it has made
-no progress for as long as the user's `Patience` lasts.
+or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
+failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
+has made no progress for as long as the user's `Patience` lasts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision
 from swarmlet.api.taskstate import has_completed, is_running, is_terminal, is_wanted
@@ -95,6 +95,10 @@ class Outlook:
     is_over: bool = False
     note: str = ""
     """Why there is nothing to wait for."""
+    stopping: Sequence[pb.Task] = ()
+    """Of a service with 0 replicas: the tasks that have not ended yet."""
+    has_stopped_tasks: bool = False
+    """Whether there have been such tasks."""
     unpublished: str = ""
     """Which published ports do not answer yet, although all tasks run."""
     troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -171,6 +175,7 @@ class Convergence:
         self._given_up_since: float | None = None
         self._courses: dict[Key, _Course] = {}
         self._has_rolled = False
+        self._has_stopped_tasks = False
         self._cause = ""
         """Why the update was paused or rolled back."""
 
@@ -261,7 +266,7 @@ class Convergence:
     def _outlook(self, service: pb.Service, now: float) -> Outlook:
         mode = service.spec.mode
         by_key = self._current_tasks(service)
-        note = ""
+        note, stopping = "", []
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
@@ -277,8 +282,19 @@ class Convergence:
                 total = mode.replicated.replicas
         if not total and not note:
             note = "it has 0 replicas"
+            stopping = [task for task in self._tasks.values() if self._may_run(task)]
+            self._has_stopped_tasks |= bool(stopping)
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
-        return Outlook(service, slots, total, note=note)
+        return Outlook(
+            service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
+        )
+
+    def _may_run(self, task: pb.Task) -> bool:
+        """Whether the task has not ended, on a node that can report its end."""
+        if task.status.state < pb.TASK_STATE_ASSIGNED or is_terminal(task.status.state):
+            return False
+        node = self._nodes().get(task.node_id)
+        return node is not None and node.status.state != pb.NODE_STATE_DOWN
 
     def _current_tasks(self, service: pb.Service) -> dict[Key, list[pb.Task]]:
         """The tasks that match the spec, except for unwanted ones that an outdated task has followed."""
@@ -359,7 +375,7 @@ class Convergence:
 
     def _is_over(self, outlook: Outlook, now: float) -> bool:
         service = outlook.service
-        if service.update_status.state in ROLLING or self._cause:
+        if service.update_status.state in ROLLING or self._cause or outlook.stopping:
             return False
         if not all(slot.is_settled for slot in outlook.slots.values()) or not outlook.all_up:
             return self._is_tolerated(outlook)
@@ -392,6 +408,11 @@ class Convergence:
 
     def _check_progress(self, outlook: Outlook, now: float) -> None:
         """Records what is wrong. Raises NotConverged after too long without progress."""
+        if late := [
+            t for t in outlook.stopping if now - self._progress_at >= _grace_of(t) + self._patience.seconds
+        ]:
+            names = [self._name_of(task) for task in late]
+            raise GaveUp(self.name, {"it has not stopped": names}, self._patience, is_new=True)
         pairs = [(slot.name, slot.trouble) for slot in outlook.slots.values() if slot.trouble]
         outlook.troubles = together(pairs)
         courses = [self._courses[key] for key in outlook.slots]
@@ -443,6 +464,12 @@ def _has_failed(task: pb.Task) -> bool:
 
 def _is_given_up(task: pb.Task) -> bool:
     return _has_failed(task) and task.desired_state > pb.TASK_STATE_COMPLETE
+
+
+def _grace_of(task: pb.Task) -> float:
+    container = task.spec.container_spec
+    has_own = container.HasField("stop_grace_period_ns")
+    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
 
 
 def monitor_of(service: pb.Service) -> float:

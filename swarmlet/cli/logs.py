@@ -44,7 +44,7 @@ _log_flags = together(
         "--tail",
         metavar="string",
         default="all",
-        help='Number of lines to show from the end (default "all")',
+        help='Number of lines to show from the end of each task\'s log (default "all")',
     ),
     BoolFlag.option("-t", "--timestamps", help="Show timestamps"),
 )

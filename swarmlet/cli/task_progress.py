@@ -40,6 +40,10 @@ class OneService:
         if schedule_of(mode) is not None:
             if outlook.is_over:
                 self._display.show("next run", _next_run(outlook.service))
+        elif outlook.has_stopped_tasks and not outlook.total:
+            self._display.show("overall progress", _stopping(outlook))
+            if outlook.is_over:
+                self._display.show("verify", "Service converged")
         elif not outlook.total:
             if outlook.is_over:
                 self._display.show("", _nothing(outlook))
@@ -92,6 +96,8 @@ def draw_service(display: Display, name: str, outlook: Outlook) -> None:
         display.show(name, "; ".join(outlook.troubles))
     elif outlook.unpublished:
         display.show(name, outlook.unpublished)
+    elif outlook.stopping:
+        display.show(name, _stopping(outlook))
     elif outlook.total:
         slow = next((slot for slot in outlook.slots.values() if slot.is_slow), None)
         text = slot_text(slow) if slow is not None else f"{outlook.up}/{outlook.total} tasks"
@@ -141,6 +147,11 @@ def _next_run(service: pb.Service) -> str:
     return f"{service.job_status.next_run.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
 
 
+def _stopping(outlook: Outlook) -> str:
+    count = len(outlook.stopping)
+    return f"waiting for {count} task{'s' * (count > 1)} to stop" if count else "all tasks have stopped"
+
+
 def _nothing(outlook: Outlook) -> str:
     return f"Nothing to wait for: {outlook.note}"
 
@@ -149,5 +160,5 @@ def _last_word(outlook: Outlook) -> str:
     if schedule_of(outlook.service.spec.mode) is not None:
         return f"next run {_next_run(outlook.service)}"
     if not outlook.total:
-        return _nothing(outlook)
+        return _stopping(outlook) if outlook.has_stopped_tasks else _nothing(outlook)
     return "complete" if all(slot.is_done for slot in outlook.slots.values()) else "converged"

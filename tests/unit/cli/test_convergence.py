@@ -102,6 +102,20 @@ def test_there_is_nothing_to_wait_for_without_replicas() -> None:
     assert watched.text == "Nothing to wait for: it has 0 replicas\n"
 
 
+def test_scaling_to_zero_waits_for_the_tasks_of_nodes_that_are_up() -> None:
+    up, down = node(1, "one"), node(2, "two")
+    down.status.state = pb.NODE_STATE_DOWN
+    stopping, lost = (task(slot, desired=pb.TASK_STATE_REMOVE) for slot in (1, 2))
+    stopping.node_id, lost.node_id = up.id, down.id
+    watched = Watched(up, down)
+    watched.see(service(replicas=0), stopping, lost)
+
+    assert not watched.see(after=5)
+    stopping.status.state = pb.TASK_STATE_SHUTDOWN
+    assert watched.see(stopping)
+    assert "Nothing to wait for" not in watched.text
+
+
 def test_a_global_service_that_no_node_is_to_run_is_done() -> None:
     drained, down, other = node(1, "one"), node(2, "two"), node(2, "three")
     drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
