@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from typing import Protocol, TypeVar
 
@@ -42,9 +42,16 @@ class AgentCaller(Protocol):
 
 
 async def ask_all(
-    agents: AgentCaller, node_ids: Sequence[str], request: pb.AgentCall, *, follow: bool = False
+    agents: AgentCaller,
+    node_ids: Sequence[str],
+    request: pb.AgentCall,
+    *,
+    follow: Callable[[], Iterable[str]] | None = None,
 ) -> AsyncGenerator[tuple[str, pb.AgentAnswer | SwarmletError], None]:
-    """Yields nodes with their answers as they arrive; an error ends a node's answers unless `follow`."""
+    """Yields nodes with their answers as they arrive; an error ends a node's answers unless `follow`.
+
+    `follow` returns the nodes that are to be asked by now: those that come later are asked too.
+    """
     coming: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | None] = asyncio.Queue(
         ANSWERS_WAITING_MAX
     )
@@ -57,14 +64,23 @@ async def ask_all(
                         await coming.put((node_id, answer))
             except SwarmletError as error:
                 await coming.put((node_id, error))
-            if not follow:
+            if follow is None:
                 return
             await asyncio.sleep(ASK_AGAIN_SECONDS)
             if not await agents.connected(node_id, is_patient=True):
                 return
 
     async def ask_everybody() -> None:
-        await asyncio.gather(*map(ask, node_ids))
+        calls = {node_id: asyncio.create_task(ask(node_id)) for node_id in node_ids}
+        try:
+            while running := [call for call in calls.values() if not call.done()]:
+                await asyncio.wait(running, timeout=None if follow is None else ASK_AGAIN_SECONDS)
+                for node_id in () if follow is None else follow():
+                    if node_id not in calls:
+                        calls[node_id] = asyncio.create_task(ask(node_id))
+            await asyncio.gather(*calls.values())
+        finally:
+            await cancel(*calls.values())
         await coming.put(None)
 
     asking = asyncio.create_task(ask_everybody())

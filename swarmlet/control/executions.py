@@ -54,11 +54,16 @@ async def service_stats(
         service, tasks = find_service_or_tasks(view, reference)
         asked.service_ids.extend([service.id] if service else [])
         asked.task_ids.extend(task.id for task in tasks)
-    ready = [node.id for node in view.nodes if node.status.state == pb.NODE_STATE_READY]
     # Nodes may be removed meanwhile.
-    hostnames = {node_id: view.hostname(node_id) for node_id in ready}
+    hostnames: dict[str, str] = {}
+
+    def ready() -> list[str]:
+        found = [node.id for node in view.nodes if node.status.state == pb.NODE_STATE_READY]
+        hostnames.update((node_id, view.hostname(node_id)) for node_id in found if node_id not in hostnames)
+        return found
+
     call = pb.AgentCall(stats=asked)
-    async with aclosing(ask_all(agents, ready, call, follow=request.follow)) as answers:
+    async with aclosing(ask_all(agents, ready(), call, follow=ready if request.follow else None)) as answers:
         async for node_id, answer in answers:
             if isinstance(answer, SwarmletError):
                 yield pb.ServiceStatsResponse(warnings=[f"no stats of node {hostnames[node_id]}: {answer}"])

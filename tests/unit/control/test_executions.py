@@ -135,6 +135,19 @@ async def test_a_node_that_refuses_to_measure_is_not_asked_again_at_once(
     assert [node_id for node_id, _ in desk.agents.asked] == ["n1", "n2"]
 
 
+async def test_stats_show_a_node_that_comes_later() -> None:
+    desk = a_desk()
+    desk.agents.answers = {name: [pb.AgentAnswer(stats=pb.NodeStats())] for name in ("n1", "n2", "n3")}
+    desk.agents.stays_open = True
+
+    request = pb.ServiceStatsRequest(references=["web"], follow=True)
+    async with aclosing(desk.control.service_stats(request)) as responses, asyncio.timeout(30):
+        early = {(await anext(responses)).stats.node_id for _ in range(2)}
+        await desk.store.update(lambda transaction: transaction.create(a_node("three", id="n3")))
+
+        assert (early, (await anext(responses)).stats.node_id) == ({"n1", "n2"}, "n3")
+
+
 async def test_disk_usage_and_pruning_tell_of_every_node() -> None:
     desk = a_desk()
     desk.agents.answers = {"n1": [pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(node_id="n1"))]}
