@@ -25,9 +25,10 @@ between managers and agents, as both ignore what they do not know; where that is
 node's description says which level its version knows.
 
 1: the first that there is; it asks for nothing that versions before it do not do.
-2: volume claims.
+2: volume claims; networks with the drivers of plugins.
 """
 VOLUME_CLAIMS_LEVEL = 2
+NETWORK_PLUGINS_LEVEL = 2
 
 
 class VersionTooOld(FailedPrecondition):

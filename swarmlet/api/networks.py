@@ -16,8 +16,8 @@ from swarmlet.api import pb
 IPNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 OVERLAY = "overlay"
-NODE_LOCAL_DRIVERS = frozenset({"bridge", "host", "null", "macvlan", "ipvlan"})
-"""Each node makes such a network by itself; its addresses are the node's business."""
+BUILTIN_DRIVERS = frozenset({OVERLAY, "bridge", "host", "null", "macvlan", "ipvlan"})
+"""All others are plugins."""
 PREDEFINED = {"bridge": "bridge", "host": "host", "none": "null"}
 """Names and drivers of the networks that every engine has."""
 PREDEFINED_LABEL = "com.docker.swarm.predefined"
@@ -80,7 +80,8 @@ def driver_of(spec: pb.NetworkSpec) -> str:
 
 
 def is_node_local(network: pb.Network) -> bool:
-    return driver_of(network.spec) in NODE_LOCAL_DRIVERS
+    """Whether each node makes the network by itself; its addresses are then the node's business."""
+    return driver_of(network.spec) != OVERLAY
 
 
 def is_predefined(network: pb.Network) -> bool:

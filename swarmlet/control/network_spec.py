@@ -107,11 +107,6 @@ def check_overlay_options(spec: pb.NetworkSpec) -> None:
 def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
     if driver in ("host", "null"):
         raise PermissionDenied(f'only one instance of "{driver}" network is allowed')
-    if driver != networks.OVERLAY and driver not in networks.NODE_LOCAL_DRIVERS:
-        raise InvalidArgument(
-            f'could not find plugin {driver}: plugin "{driver}" not found; '
-            "networks of a swarm are overlay, bridge, macvlan or ipvlan"
-        )
     text = spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION)
     if text is not None and not (_VXLAN_ID.fullmatch(text) and int(text) in VXLAN_IDS):
         raise InvalidArgument(f"invalid vxlan id value {text}: use a number from 1 to {VXLAN_IDS[-1]}")
@@ -143,9 +138,10 @@ def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
 
 def _validate_ipam(spec: pb.NetworkSpec) -> None:
     ipam = spec.ipam_options
-    if ipam.driver.name != networks.DEFAULT_IPAM:
+    if ipam.driver.name != networks.DEFAULT_IPAM and networks.driver_of(spec) == networks.OVERLAY:
         raise InvalidArgument(
-            f'error during lookup of plugin {ipam.driver.name}: only "default" is supported for IPAM'
+            f'error during lookup of plugin {ipam.driver.name}: only "default" is supported for IPAM '
+            "of overlay networks"
         )
     if len(ipam.configs) > CONFIGS_MAX:
         raise InvalidArgument(f"ipam configuration: more than {CONFIGS_MAX} subnets")

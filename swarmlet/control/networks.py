@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmlet.api.features import NETWORK_PLUGINS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.network_spec import (
@@ -121,6 +122,7 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     if present is not None:
         raise AlreadyExists(f"ingress network ({present.id}) is already present")
     check_overlay_options(network.spec)
+    _check_plugins(view, network.spec)
     _check_pools(view, network)
 
 
@@ -137,6 +139,25 @@ def _check_pools(view: Tables, network: pb.Network) -> None:
         options = (other.spec.driver_configuration.options, other.driver_state.options)
         if vni and any(vni == held.get(networks.VXLAN_IDS_OPTION) for held in options):
             raise InvalidArgument(f"vxlan id {vni} is in use by network {other.spec.name}")
+
+
+def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
+    """Raises unless some node has the network's driver, and all managers know networks of plugins."""
+    driver = networks.driver_of(spec)
+    if driver not in networks.BUILTIN_DRIVERS:
+        plugins = (plugin for node in view.nodes for plugin in node.description.engine.plugins)
+        installed = {plugin.name.removesuffix(":latest") for plugin in plugins if plugin.type == "Network"}
+        if driver.removesuffix(":latest") not in installed - {networks.ENGINE_DRIVER}:
+            raise InvalidArgument(
+                f'could not find plugin {driver}: plugin "{driver}" not found on any node; install it, '
+                "or use overlay, bridge, macvlan or ipvlan"
+            )
+    elif spec.ipam_options.driver.name == networks.DEFAULT_IPAM:
+        return
+    if view.feature_level < NETWORK_PLUGINS_LEVEL:
+        raise FailedPrecondition(
+            "networks of plugins need a newer version on all managers: upgrade them first"
+        )
 
 
 def _check_unused(view: Tables, network: pb.Network) -> None:

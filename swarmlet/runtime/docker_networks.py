@@ -378,8 +378,12 @@ def _config(network: pb.Network) -> Json:
     config: Json = {"driver": driver, "options": options, "internal": spec.internal_only}
     if _has_ipv6(network):
         config["enable_ipv6"] = True
-    if pools:
-        config["ipam"] = {"Driver": ipam_driver, "Config": pools}
+    if pools or ipam_driver != networks.DEFAULT_IPAM:
+        config["ipam"] = {
+            "Driver": ipam_driver,
+            "Config": pools,
+            "Options": dict(spec.ipam_options.driver.options),
+        }
     return config
 
 
