@@ -18,7 +18,7 @@ from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.runtime.base import LogRecord, TaskFailed
+from swarmlet.runtime.base import LogRecord
 
 BATCH_LINES_MAX = 200
 BATCH_BYTES_MAX = 256 * 1024
@@ -80,8 +80,6 @@ class LogPublisher:
         elif machine.status.state < pb.TASK_STATE_STARTING:
             return
         try:
-            if machine.has_vanished:
-                raise TaskFailed("its container is gone")
             async for record in machine.controller.logs(options_for(task_id, options)):
                 await lines.put(_line(self._node_id, machine.task, record))
         except Exception as error:

@@ -17,7 +17,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.background import first_of
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
-from swarmlet.runtime.base import TaskController, TaskFailed, TaskRejected
+from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0
@@ -70,13 +70,6 @@ class TaskMachine:
         """Whether the task has ended or was told to, but something of it may still run."""
         return (self.has_ended or not taskstate.is_to_run(self.desired)) and not self._is_still.is_set()
 
-    @property
-    def has_vanished(self) -> bool:
-        """Whether the task had a container that this node no longer has."""
-        return self.controller.container_status() is None and (
-            bool(self.status.container_status.container_id) or self.status.err == LOST_MESSAGE
-        )
-
     def desire(self, desired: TaskState.ValueType) -> None:
         """Sets the desired state; a lower one than before is ignored."""
         if desired > self.desired:
@@ -116,7 +109,12 @@ class TaskMachine:
         except TaskRejected as error:
             self._end(pb.TASK_STATE_REJECTED, str(error))
         except TaskFailed as error:
-            self._end(pb.TASK_STATE_FAILED, str(error), error.exit_code)
+            self._end(
+                pb.TASK_STATE_FAILED,
+                str(error),
+                error.exit_code,
+                interrupted=isinstance(error, TaskInterrupted),
+            )
         except Exception as error:
             log.exception("runtime failed", task=self.task.id)
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
@@ -192,10 +190,13 @@ class TaskMachine:
                 status.port_status.CopyFrom(ports)
         self._publish(status)
 
-    def _end(self, state: TaskState.ValueType, err: str, exit_code: int | None = None) -> None:
+    def _end(
+        self, state: TaskState.ValueType, err: str, exit_code: int | None = None, *, interrupted: bool = False
+    ) -> None:
         # As in Docker, the message still names the step that failed.
         status = self._next_status(state, self.status.message)
         status.err = err
+        status.interrupted = interrupted
         if exit_code is not None:
             status.container_status.exit_code = exit_code
         self._publish(status)

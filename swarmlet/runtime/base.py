@@ -50,6 +50,10 @@ class TaskFailed(Exception):
         self.exit_code = exit_code
 
 
+class TaskInterrupted(TaskFailed):
+    """The engine or the host went away. The task has not done its work, but its service is not to blame."""
+
+
 @dataclass(frozen=True)
 class TaskResources:
     """What a task needs besides its own spec: the data of its secrets and configs, by id."""

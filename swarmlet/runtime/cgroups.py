@@ -50,6 +50,15 @@ class ControlGroups:
             return []
         return groups
 
+    def ran_out_of_memory(self, task_id: str) -> bool:
+        """Whether the kernel has killed one of the task's processes for lack of memory."""
+        name = "memory.events" if self._version == 2 else "memory.oom_control"
+        try:
+            lines = (self._group("memory", task_id) / name).read_text().splitlines()
+        except OSError:
+            return False
+        return any(line.startswith("oom_kill ") and line != "oom_kill 0" for line in lines)
+
     def remove(self, task_id: str) -> None:
         """Removes the task's groups, whose processes must have ended, and empty parents."""
         for controller in ("memory", "cpu", "pids") if self._version == 1 else ("",):

@@ -25,8 +25,16 @@ from swarmlet.api import networks, pb
 from swarmlet.api.background import first_of, to_the_end
 from swarmlet.api.engineoptions import newer_options
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.runtime import docker_usage
-from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
+from swarmlet.runtime import docker_exits, docker_usage
+from swarmlet.runtime.base import (
+    Execution,
+    LogRecord,
+    TaskFailed,
+    TaskInterrupted,
+    TaskRejected,
+    TaskResources,
+    Usage,
+)
 from swarmlet.runtime.docker_config import (
     OWNER_LABEL,
     TASK_ID_LABEL,
@@ -325,10 +333,9 @@ class DockerController(Controller):
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
-            if container is None:
+            # As in Docker, a task whose container was pruned just has no log any more.
+            if container is None or container.gone.is_set():
                 return
-            if container.gone.is_set():
-                raise TaskFailed("its container was removed")
             tty = self._task.spec.container_spec.tty
             records = self._runtime.engine.logs(container.id, options, tty=tty)
             async with contextlib.aclosing(records):
@@ -355,6 +362,14 @@ class DockerController(Controller):
             return None
         with _engine_errors(TaskFailed):
             return await docker_usage.container_usage(self._runtime.engine, container.id)
+
+    async def _raise_for_end(self) -> None:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            await docker_exits.raise_for_end(self._runtime.engine, container)
+
+    async def _health_output(self) -> str:
+        return await docker_exits.health_output(self._runtime.engine, await self._known())
 
     async def _running(self) -> Container:
         container = await self._known()
@@ -417,7 +432,7 @@ class DockerController(Controller):
             for warning in made.get("Warnings") or ():
                 _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
         container = self._runtime.keep(self._task.id, container_id)
-        container.may_run = False
+        container.may_run, container.is_watched = False, True
         return container
 
     async def _adopted_by_name(self, name: str, conflict: EngineRefused) -> str:
@@ -488,7 +503,7 @@ def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str =
     try:
         yield
     except EngineUnavailable as error:
-        raise TaskFailed(str(error)) from error
+        raise TaskInterrupted(str(error)) from error
     except EngineRefused as error:
         kind = TaskFailed if error.status >= 500 else refused
         raise kind(cause_first(prefix + str(error))) from error

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -60,10 +60,17 @@ class Client(APIClient):
         self._adapter.abort()
 
 
-def pull_image(client: APIClient, image: str, auth_config: dict[str, Any]) -> None:
+def pull_image(
+    client: APIClient, image: str, auth_config: dict[str, Any], progressed: Callable[[], None] = lambda: None
+) -> None:
     """Raises EngineRefused with the registry's error."""
+    by_layer: dict[str | None, object] = {}
     for message in client.pull(image, auth_config=auth_config, stream=True, decode=True):
         raise_for_message(message)
+        # Some engines repeat themselves while a download stalls.
+        if by_layer.get(message.get("id")) != message:
+            by_layer[message.get("id")] = message
+            progressed()
 
 
 def raise_for_message(message: dict[str, Any]) -> None:

@@ -46,6 +46,10 @@ class Container(Life):
     """False before the task's start and after its end: if it is started then, it is stopped again."""
     gone: asyncio.Event = field(default_factory=asyncio.Event)
     """The engine no longer has the container."""
+    signals: set[int] = field(default_factory=set)
+    """Those that the engine has sent to it, by its events."""
+    is_watched: bool = False
+    """Whether the engine's events have come without a gap since it was last known not to have ended."""
 
     @property
     def pid(self) -> int:
@@ -69,6 +73,8 @@ class Container(Life):
             self.became(state["Health"]["Status"])
         if state["Status"] in ("exited", "dead"):
             self.end(int(state["ExitCode"]))
+        elif not self.ended.is_set():
+            self.is_watched = True
 
     def vanished(self) -> None:
         self.end(_VANISHED_EXIT_CODE)
@@ -200,7 +206,10 @@ class Containers:
         action = str(event["Action"])
         if action == "start":
             self._started(container)
+        elif action == "kill" and not container.ended.is_set():
+            container.signals.add(int(attributes.get("signal", 0)))
         elif action == "die":
+            container.is_watched |= not container.ended.is_set()
             container.end(int(attributes.get("exitCode", _VANISHED_EXIT_CODE)))
         elif action == "destroy":
             container.vanished()
@@ -227,6 +236,8 @@ class Containers:
     def _on_connected(self, is_there: bool) -> None:
         self.engine_changed()
         self.log_limit.engine_changed()
+        for container in self._containers.values():
+            container.is_watched &= container.ended.is_set()
         if self._refreshing is not None:
             self._refreshing.cancel()
         if is_there:

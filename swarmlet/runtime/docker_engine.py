@@ -145,12 +145,14 @@ class Engine:
             return None
         return found
 
-    async def pull(self, image: str, auth: bytes) -> None:
-        """Also raises EngineRefused with the registry's error."""
+    async def pull(self, image: str, auth: bytes, progressed: Callable[[], None] = lambda: None) -> None:
+        """Also raises EngineRefused with the registry's error. `progressed` is called in another thread."""
         config = credentials.decode_stored(auth)
         if auth and not config:
             _log.warning("registry credentials of a service are malformed and not used")
-        await self._run(self._pulls, LONG_CALL_SECONDS_MAX, lambda api: pull_image(api, image, config))
+        await self._run(
+            self._pulls, LONG_CALL_SECONDS_MAX, lambda api: pull_image(api, image, config, progressed)
+        )
 
     async def logs(
         self, container: str, options: pb.LogOptions, *, tty: bool
@@ -247,7 +249,7 @@ class Engine:
     async def _read_events(self) -> None:
         loop = asyncio.get_running_loop()
         pause_seconds = _RECONNECT_SECONDS
-        kinds = ["create", "start", "die", "destroy", "health_status"]
+        kinds = ["create", "start", "kill", "die", "destroy", "health_status"]
         filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
         while True:
             try:

@@ -2,25 +2,31 @@
 
 Called by the docker runtime's controllers. An image that is given by a digest or its id is pulled
 only if the engine lacks it. A tag may have moved, so it is always pulled, as Docker's swarm does; if
-that fails, the engine's local copy is used.
+that fails or stalls, the engine's local copy is used.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import structlog
 from docker import APIClient
 
+from swarmlet.api.background import first_of
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker_connection import EngineRefused
 from swarmlet.runtime.docker_engine import Engine
 
 _ID = re.compile(r"sha256:[0-9a-f]{64}")
 _log = structlog.get_logger(__name__)
+RESPONSE_TIMEOUT_SECONDS = 15.0
+"""How long a task whose image is on the node waits for the registry's first response."""
+STALL_TIMEOUT_SECONDS = 60.0
+"""And for more of a newer image, once that is coming. The engine is silent while it unpacks a layer."""
 _SLOW_SECONDS = 5.0
 _UNREACHABLE_SECONDS = 60.0
 """How long an image that the engine has is not pulled again after a pull that was slow to fail."""
@@ -33,6 +39,8 @@ class _Pulls:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     begun: float = float("-inf")
     unreachable_until: float = float("-inf")
+    stalls_at: float = float("-inf")
+    """When the pull that runs counts as stalled, unless it makes progress."""
     reason: str = ""
     """Why the last one failed; empty when it did not."""
 
@@ -54,7 +62,11 @@ class Images:
         pulls = self._pulls.setdefault((image, auth), _Pulls())
         if is_here and asked < pulls.unreachable_until:
             return
-        await self._pull_once(image, auth, pulls, asked, progress)
+        pulling = self._pull_once(image, auth, pulls, asked, progress)
+        if is_here:
+            (await first_of(pulling, _until_stalled(pulls, asked)))[0].result()
+        else:
+            await pulling
         if not pulls.reason:
             return
         if await self._engine.find(APIClient.inspect_image, image) is None:
@@ -82,14 +94,27 @@ class Images:
 
     async def _pull(self, image: str, auth: bytes, pulls: _Pulls) -> None:
         begun = _now()
+        pulls.stalls_at = begun + RESPONSE_TIMEOUT_SECONDS
+
+        def progressed() -> None:
+            pulls.stalls_at = _now() + STALL_TIMEOUT_SECONDS
+
         try:
-            await self._engine.pull(image, auth)
+            await self._engine.pull(image, auth, progressed)
             pulls.reason = ""
         except EngineRefused as error:
             pulls.reason = str(error)
             if _now() - begun > _SLOW_SECONDS:
                 pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
         pulls.begun = begun
+
+
+async def _until_stalled(pulls: _Pulls, asked: float) -> None:
+    """Returns when a request has waited long enough for pulls that make no progress, and records that."""
+    while (left := max(asked + RESPONSE_TIMEOUT_SECONDS, pulls.stalls_at) - _now()) > 0:  # noqa: ASYNC110
+        await asyncio.sleep(min(left, RESPONSE_TIMEOUT_SECONDS))
+    pulls.reason = "the registry does not respond"
+    pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
 
 
 def lacks_image(error: EngineRefused) -> bool:
@@ -99,4 +124,4 @@ def lacks_image(error: EngineRefused) -> bool:
 
 
 def _now() -> float:
-    return asyncio.get_running_loop().time()
+    return time.monotonic()

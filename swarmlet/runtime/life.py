@@ -11,6 +11,10 @@ from swarmlet.api import pb
 from swarmlet.api.background import first_of
 from swarmlet.runtime.base import TaskFailed, TaskResources
 
+HOST_SHUTDOWN = "stopped when its node was shut down"
+OUT_OF_MEMORY = "killed because it ran out of memory"
+_HEALTH_OUTPUT_LENGTH_MAX = 500
+
 _log = structlog.get_logger(__name__)
 
 
@@ -54,10 +58,18 @@ class Controller:
     async def shutdown(self) -> None:
         raise NotImplementedError
 
+    async def _raise_for_end(self) -> None:
+        """Raises TaskFailed, with the cause if it is known, unless the task has exited with 0 by itself."""
+        raise NotImplementedError
+
+    async def _health_output(self) -> str:
+        """What the last health check has written."""
+        raise NotImplementedError
+
     async def _until_healthy(self, life: Life) -> None:
         await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
         if life.ended.is_set():
-            raise_for_exit(life.exit_code)
+            await self._raise_for_end()
         elif self._stopping.is_set():
             raise TaskFailed("task: stopped before it was healthy")
         elif life.unhealthy.is_set():
@@ -67,18 +79,30 @@ class Controller:
         await first_of(life.ended.wait(), life.unhealthy.wait())
         if not life.ended.is_set():
             await self._fail_unhealthy(life)
-        raise_for_exit(life.exit_code)
+        await self._raise_for_end()
 
     async def _fail_unhealthy(self, life: Life) -> None:
         _log.warning("task is unhealthy and is stopped", task_id=self._task.id)
+        output = _one_line(await self._health_output())
         await self.shutdown()
-        raise TaskFailed("task: unhealthy", life.exit_code)
+        raise TaskFailed(f"task: unhealthy: {output}" if output else "task: unhealthy", life.exit_code)
+
+
+def exit_message(exit_code: int, cause: str = "") -> str:
+    """In Docker's words, followed by the cause."""
+    return ": ".join(filter(None, ("task", f"non-zero exit ({exit_code})" if exit_code else "", cause)))
 
 
 def raise_for_exit(exit_code: int | None) -> None:
-    """Raises TaskFailed in Docker's words for any exit code but 0."""
+    """Raises TaskFailed for any exit code but 0."""
     if exit_code:
-        raise TaskFailed(f"task: non-zero exit ({exit_code})", exit_code)
+        raise TaskFailed(exit_message(exit_code), exit_code)
+
+
+def _one_line(output: str) -> str:
+    """The end of a program's output, where the reason usually is, without what controls a terminal."""
+    text = " ".join("".join(c if c.isprintable() else " " for c in output).split())
+    return text if len(text) <= _HEALTH_OUTPUT_LENGTH_MAX else f"...{text[-_HEALTH_OUTPUT_LENGTH_MAX:]}"
 
 
 def stop_grace_seconds_of(spec: pb.ContainerSpec) -> float:

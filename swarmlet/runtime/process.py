@@ -38,10 +38,24 @@ from swarmlet.api import pb
 from swarmlet.api.background import Background, first_of, to_the_end
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime import procfs, supervisor
-from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
+from swarmlet.runtime.base import (
+    Execution,
+    LogRecord,
+    TaskFailed,
+    TaskInterrupted,
+    TaskRejected,
+    TaskResources,
+    Usage,
+)
 from swarmlet.runtime.cgroups import ControlGroups
 from swarmlet.runtime.health import HealthCheck, keep_checking
-from swarmlet.runtime.life import Controller, stop_grace_seconds_of
+from swarmlet.runtime.life import (
+    HOST_SHUTDOWN,
+    OUT_OF_MEMORY,
+    Controller,
+    exit_message,
+    stop_grace_seconds_of,
+)
 from swarmlet.runtime.process_config import (
     credentials_of,
     plan_command,
@@ -100,9 +114,9 @@ class ProcessRuntime:
         self._tasks_directory = directory / "tasks"
         self._addresses = directory / "addresses"
         self.files = TaskFiles(owner)
-        self._cgroups = ControlGroups(re.sub(r"[^A-Za-z0-9_-]", "-", owner))
+        self.cgroups = ControlGroups(re.sub(r"[^A-Za-z0-9_-]", "-", owner))
         self.table = procfs.ProcessTable(self.executor)
-        self._boot_id = procfs.boot_id()
+        self.boot_id = procfs.boot_id()
         self._programs: dict[str, SupervisedProgram] = {}
         self._records: dict[str, TaskRecord] = {}
         self._clocks: dict[str, LogClock] = {}
@@ -176,7 +190,7 @@ class ProcessRuntime:
             record = self.record(task_id)
             if record is None:
                 return None
-            same_boot = record.boot_id == self._boot_id
+            same_boot = record.boot_id == self.boot_id
             adopted = supervisor.adopt(self.directory_of(task_id), self.table, same_boot=same_boot)
             if adopted is None:
                 return None
@@ -202,7 +216,7 @@ class ProcessRuntime:
         if owner_ids is not None:
             os.chown(scratch, *owner_ids)
         record = TaskRecord(
-            boot_id=self._boot_id,
+            boot_id=self.boot_id,
             address=claimed_address(self._addresses, self.owner, task.id),
             stop_signal=int(stop_signal_of(spec)),
             stop_grace_seconds=stop_grace_seconds_of(spec),
@@ -217,7 +231,7 @@ class ProcessRuntime:
             address=record.address,
             scratch=scratch,
             files=files,
-            cgroups=self._cgroups.create(task.id, task.spec.resources.limits),
+            cgroups=self.cgroups.create(task.id, task.spec.resources.limits),
             environment=self.environment,
         )
         (directory / "task.json.new").write_text(json.dumps(asdict(record)))
@@ -247,7 +261,7 @@ class ProcessRuntime:
             record = self.record(task_id)
             remove_tree(self.directory_of(task_id))
             self.files.remove(task_id)
-            self._cgroups.remove(task_id)
+            self.cgroups.remove(task_id)
             if record is not None:
                 claims = [self._addresses / record.address]
             else:
@@ -298,6 +312,7 @@ class ProcessController(Controller):
         self._plan: Program | None = None
         self._launching: asyncio.Task[SupervisedProgram] | None = None
         self._checking: asyncio.Task[Any] | None = None
+        self._check_output = bytearray()
 
     async def prepare(self) -> None:
         if self._runtime.program(self._task.id) is None:
@@ -431,6 +446,20 @@ class ProcessController(Controller):
         self._plan = plan
         return plan
 
+    async def _raise_for_end(self) -> None:
+        code, record = self._existing().exit_code or 0, self._runtime.record(self._task.id)
+        if record is not None and record.boot_id != self._runtime.boot_id:
+            has_exited = (self._directory / "exit").exists()
+            raise TaskInterrupted(
+                exit_message(code, HOST_SHUTDOWN if has_exited else "its node was restarted"), code
+            )
+        if code:
+            is_killed = self._runtime.cgroups.ran_out_of_memory(self._task.id)
+            raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
+
+    async def _health_output(self) -> str:
+        return self._check_output.decode(errors="replace")
+
     def _existing(self) -> SupervisedProgram:
         program = self._runtime.program(self._task.id)
         if program is None:
@@ -452,8 +481,11 @@ class ProcessController(Controller):
         probe = replace(plan, command=check.command, resource_limits={}, cgroups=())
 
         async def answers_well(timeout_seconds: float) -> bool:
+            self._check_output.clear()
             try:
-                return await run_briefly(probe, self._runtime.executor, timeout_seconds) == 0
+                return (
+                    await run_briefly(probe, self._runtime.executor, timeout_seconds, self._check_output) == 0
+                )
             except OSError:
                 # The daemon may have too many files open just now: the next checks are made all the same.
                 return False

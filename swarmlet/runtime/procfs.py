@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import time
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,6 +44,13 @@ def read_record(pid: int) -> ProcessRecord | None:
         return parse_stat((_PROC / str(pid) / "stat").read_text(errors="replace"))
     except OSError:
         return None
+
+
+def boot_time() -> float:
+    """When this host's first process started, in seconds since the epoch; the kernel may be older."""
+    first = read_record(1)
+    after_boot = first.start_ticks / os.sysconf("SC_CLK_TCK") if first is not None else 0.0
+    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + after_boot
 
 
 def boot_id() -> str:

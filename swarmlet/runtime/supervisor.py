@@ -29,6 +29,8 @@ from swarmlet.runtime.life import Life
 from swarmlet.runtime.procfs import ProcessRecord, ProcessTable
 
 KILLED_EXIT_CODE = 128 + signal.SIGKILL
+_OUTPUT_BYTES_MAX = 4096
+_PIPE_BYTES = 1 << 16
 _SUPERVISOR_SECONDS_MAX = 2.0
 """How long the supervisor may take to write the exit code of a program that was killed."""
 _SWEEPS_MAX = 10
@@ -271,8 +273,14 @@ def adopt(directory: Path, table: ProcessTable, *, same_boot: bool = True) -> Su
     return adopted
 
 
-async def run_briefly(program: Program, executor: Executor, timeout_seconds: float) -> int:
-    """Runs a command without a supervisor and returns its exit code; killed (137) after the timeout."""
+async def run_briefly(
+    program: Program, executor: Executor, timeout_seconds: float, output: bytearray | None = None
+) -> int:
+    """Runs a command without a supervisor and returns its exit code; killed (137) after the timeout.
+
+    `output` gets the end of what it writes.
+    """
+    kept = bytearray() if output is None else output
 
     def spawn() -> subprocess.Popen[bytes]:
         who = program.credentials
@@ -283,20 +291,35 @@ async def run_briefly(program: Program, executor: Executor, timeout_seconds: flo
             user=who.uid if who else None,
             group=who.gid if who else None,
             extra_groups=who.groups if who else None,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
         )
+
+    def read() -> None:
+        with contextlib.suppress(BlockingIOError):
+            if not (chunk := os.read(pipe.fileno(), _PIPE_BYTES)):
+                loop.remove_reader(pipe.fileno())
+            kept[:] = (kept + chunk)[-_OUTPUT_BYTES_MAX:]
 
     loop = asyncio.get_running_loop()
     try:
         process = await loop.run_in_executor(executor, spawn)
     except OSError:
         return 127
+    assert process.stdout is not None
+    pipe = process.stdout
+    os.set_blocking(pipe.fileno(), False)
     record = procfs.read_record(process.pid)
+    loop.add_reader(pipe.fileno(), read)
     try:
         if record is not None:
             await asyncio.wait_for(procfs.has_ended(record), timeout_seconds)
     except TimeoutError:
         return KILLED_EXIT_CODE
     finally:
+        read()
+        loop.remove_reader(pipe.fileno())
+        pipe.close()
         # Also when cancelled; the child is not reaped yet, so the group is still its own.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

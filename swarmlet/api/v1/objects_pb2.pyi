@@ -1282,11 +1282,14 @@ class TaskStatus(_message.Message):
     PORT_STATUS_FIELD_NUMBER: _builtins.int
     ENDPOINT_ADDRESSES_FIELD_NUMBER: _builtins.int
     PENDING_REASON_FIELD_NUMBER: _builtins.int
+    INTERRUPTED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
     pending_reason: _builtins.str
     """With the scheduler's `err`: what kept the task from most nodes, in one word."""
+    interrupted: _builtins.bool
+    """Of a failed task: its engine or its host ended it, which is not held against the service."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1308,10 +1311,11 @@ class TaskStatus(_message.Message):
         port_status: Global___PortStatus | None = ...,
         endpoint_addresses: _abc.Iterable[Global___EndpointAddress] | None = ...,
         pending_reason: _builtins.str = ...,
+        interrupted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "message", b"message", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -70,8 +70,9 @@ def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
 
 
 def ended_by_itself(task: pb.Task) -> bool:
-    """Whether the task ended without being told to, and without losing its node."""
-    return task.status.state in (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+    """Whether the task ended without being told to, and without losing its node or its engine."""
+    own_ends = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+    return task.status.state in own_ends and not task.status.interrupted
 
 
 def was_assigned(task: pb.Task) -> bool:

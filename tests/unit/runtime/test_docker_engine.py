@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.runtime import docker_connection, docker_containers, docker_engine
+from swarmlet.runtime import docker_connection, docker_containers, docker_engine, docker_images
 from swarmlet.runtime.base import LogRecord, TaskFailed
 from swarmlet.runtime.docker import DockerRuntime
 from swarmlet.runtime.docker_connection import (
@@ -253,6 +253,33 @@ async def test_a_pull_may_take_long_but_not_stall(
         with pytest.raises(EngineUnavailable, match="did not answer within 1 s"):
             await runtime.engine.pull("registry/large:1", b"")
     assert len(said) == 4
+
+
+async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
+    engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(docker_images, "RESPONSE_TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr(docker_images, "STALL_TIMEOUT_SECONDS", 2.0)
+    sent: list[bytes] = []
+
+    def pull(request: Request) -> None:
+        request.send_response(200)
+        request.send_header("Transfer-Encoding", "chunked")
+        request.end_headers()
+        while not engine.closing.is_set():
+            sent.append(b'{"id": "a", "progress": "%d"}\r\n' % min(len(sent), 6))
+            request.wfile.write(b"%x\r\n%s\r\n" % (len(sent[-1]), sent[-1]))
+            engine.closing.wait(0.5)
+
+    engine.answers["GET /images/demo:1/json"] = lambda request: request.say(200, {})
+    engine.answers["POST /images/create"] = pull
+
+    async with asyncio.timeout(30):
+        await runtime.images.provide("demo:1", b"", no_progress)
+        await runtime.images.provide("demo:1", b"", no_progress)
+
+    assert len(sent) > 6
+    assert sum("/images/create" in asked for asked in engine.asked) == 1
 
 
 async def test_refusal_of_a_registry_is_told_in_the_middle_of_a_pull(

@@ -238,3 +238,15 @@ def test_no_secret_goes_to_a_directory_that_somebody_else_has_prepared(memory: P
     root = secret.path.parent.parent
     assert root.stat().st_ino != inode and root.lstat().st_mode == 0o40700
     assert list(memory.glob("*/t1/theirs"))
+
+
+@pytest.mark.parametrize(("kills", "expected"), [(0, False), (2, True)])
+def test_a_control_group_tells_of_kills_for_lack_of_memory(
+    tmp_path: Path, kills: int, expected: bool
+) -> None:
+    (tmp_path / "cgroup.controllers").touch()
+    groups = ControlGroups("unit-test", tmp_path)
+    (group,) = groups.create("t1", pb.Resources(memory_bytes=1 << 20))
+    (group / "memory.events").write_text(f"oom 3\noom_kill {kills}\noom_group_kill 0\n")
+
+    assert groups.ran_out_of_memory("t1") == expected

@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.runtime import process, procfs
-from swarmlet.runtime.base import Runtime, TaskFailed, TaskRejected
+from swarmlet.runtime.base import Runtime, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.runtime.process import ProcessController
 from swarmlet.runtime.process_logs import LogClock
 from swarmlet.runtime.supervisor import Program, run_briefly
@@ -377,7 +377,7 @@ async def test_task_of_an_earlier_boot_is_not_looked_for_among_todays_processes(
 
     adopted = await started(daemon(), task)
 
-    with pytest.raises(TaskFailed, match=r"task: non-zero exit \(137\)"):
+    with pytest.raises(TaskInterrupted, match=r"task: non-zero exit \(137\): its node was restarted"):
         await adopted.wait()
     assert is_running(pid)
     os.kill(pid, signal.SIGKILL)
@@ -665,3 +665,11 @@ async def test_nothing_of_a_task_has_the_daemons_place_in_memory_nor_its_files(
     assert await output_of(controller) == f"50 {files}"
     assert output[1].decode() == f"50 {files}\n"
     assert (tmp_path / "probe").read_text() == f"50 {files}\n"
+
+
+async def test_unhealthy_task_says_what_its_check_has_written(daemon: Daemon) -> None:
+    script = "head -c 200000 /dev/zero; echo no route >&2; exit 1"
+    check = pb.HealthConfig(test=["CMD-SHELL", script], interval_ns=10**7, retries=1)
+
+    with pytest.raises(TaskFailed, match=r"^task: unhealthy: no route$"):
+        await started(daemon(), make_task("t1", "sleep", "612", healthcheck=check))
