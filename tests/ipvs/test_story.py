@@ -32,7 +32,7 @@ from tests.network.overlaying import cluster
 pytestmark = pytest.mark.root
 
 PORT, PRESERVING, VIP = 8080, 8081, "10.98.0.100"
-PAUSE_SECONDS = 0.1
+PAUSE_SECONDS = 0.02
 
 
 @pytest.fixture(scope="module")
@@ -51,9 +51,9 @@ async def publish(built: Mesh, *tasks: str, draining: tuple[str, ...] = ()) -> N
 
 @contextmanager
 def no_request_fails(built: Mesh) -> Iterator[None]:
-    """Asks at both ports of both nodes all the time."""
+    """Asks at both ports of both nodes all the time: from before the block until after it."""
     outcomes: Counter[str] = Counter()
-    ended = threading.Event()
+    ended, asked = threading.Event(), threading.Event()
 
     def ask() -> None:
         while not ended.wait(PAUSE_SECONDS):
@@ -62,11 +62,15 @@ def no_request_fails(built: Mesh) -> Iterator[None]:
                 outcomes["answered"] += 1
             except OSError as error:
                 outcomes[repr(error)] += 1
+            asked.set()
 
     asking = threading.Thread(target=ask)
     asking.start()
     try:
+        asked.wait()
         yield
+        asked.clear()
+        asked.wait()
     finally:
         ended.set()
         asking.join()

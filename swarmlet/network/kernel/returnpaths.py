@@ -58,6 +58,8 @@ _DUMPS = {
     RTM_GETROUTE: encode(rtmsg, family=AF_INET),
     RTM_GETADDR: encode(ifaddrmsg, family=AF_INET),
 }
+_EARLY_DEMUX = _SETTINGS.with_name("tcp_early_demux")
+"""Off: older kernels, such as Debian 12's, would give a packet to the socket of its port from before NAT."""
 _LOOSE = "2"
 """rp_filter: the task's own route to a client may lead through another interface."""
 
@@ -105,7 +107,7 @@ class ReturnPaths:
             self._stood = frozenset()
             with netlink(_WHAT) as kernel:
                 index, name, address = self._find_interface(kernel)
-                repaired = _loosen(name)
+                repaired = _set(_SETTINGS / name / "rp_filter", _LOOSE) + _set(_EARLY_DEMUX, "0")
                 own, added = self._answers_from(kernel, index, nodes)
                 self._end = TaskEnd(name, address, own)
                 repaired += added + _write_routes(kernel, index, wanted, known)
@@ -310,12 +312,12 @@ def _seen() -> frozenset[bytes]:
     return frozenset(dumped)
 
 
-def _loosen(interface: str) -> int:
-    setting = _SETTINGS / interface / "rp_filter"
+def _set(setting: Path, value: str) -> int:
+    """Returns 1 if it had another value."""
     try:
-        if setting.read_text().strip() == _LOOSE:
+        if setting.read_text().strip() == value:
             return 0
-        setting.write_text(_LOOSE)
+        setting.write_text(value)
     except OSError as error:
-        raise BalancerFailed(f"rp_filter of {interface} cannot be set: {error}") from error
+        raise BalancerFailed(f"{setting} cannot be set: {error}") from error
     return 1
