@@ -174,7 +174,7 @@ async def test_containers_end_when_a_node_runs_its_tasks_as_processes_from_now_o
         assert runtime.name == "process"
         assert [call.partition(" /v1.41")[2] for call in engine.asked if not call.startswith("GET")] == [
             "/containers/c1/stop",
-            "/containers/c1?force=1&v=1",
+            "/containers/c1?v=True&link=False&force=True",
         ]
     await node.stop()
 
