@@ -92,8 +92,10 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "system df": "--verbose",
     "system events": "--since 10m --filter type=container --filter event=die",
     "system info": "",
+    "system install": "--as-docker",
     "system prune": "--all --filter until=24h",
     "system repair": "--reset",
     "system restore": "swarm.backup",
+    "system uninstall": "--dry-run",
     "version": "--format '{{.Server.Version}}'",
 }

@@ -70,21 +70,23 @@ def _text(text: str) -> str:
 def manual(args: tuple[str, ...]) -> None:
     """Write man pages and shell completions into a directory like /usr/local/share"""
     try:
-        _write(Path(args[0]))
+        for name, text in manual_files().items():
+            path = Path(args[0], name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text, encoding="utf-8")
     except OSError as error:
         raise CliError(f"cannot write {error.filename or args[0]}: {error.strerror}") from None
 
 
-def _write(directory: Path) -> None:
-    pages = directory / "man" / "man1"
-    pages.mkdir(parents=True, exist_ok=True)
+def manual_files() -> dict[str, str]:
+    """The text of each file, by its path below a directory like /usr/local/share."""
+    texts = {}
     commands = described_commands()
     for command in commands:
         below = [each for each in commands if each.above == command.path]
-        (pages / f"{_name(command.path)}.1").write_text(page(command, below), encoding="utf-8")
+        texts[f"man/man1/{_name(command.path)}.1"] = page(command, below)
     for shell, name in COMPLETIONS.items():
         completion = get_completion_class(shell)
         assert completion is not None
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        script = completion(cli, {}, "swarmlet", "_SWARMLET_COMPLETE").source()
-        (directory / name).write_text(script, encoding="utf-8")
+        texts[name] = completion(cli, {}, "swarmlet", "_SWARMLET_COMPLETE").source()
+    return texts

@@ -136,6 +136,12 @@ def _print_join_command(role: str, token: str, address: str) -> None:
         f"To add a {role} to this swarm, run the following command:\n\n"
         f"    swarmlet swarm join --token {token} {address}\n"
     )
+    # Not on standard output, where scripts look for the command.
+    click.echo(
+        'A plain "docker swarm join" works only after "swarmlet system install --as-docker" on that host.\n'
+        "Otherwise it reaches the bare engine, which fails with an x509 error.\n",
+        err=True,
+    )
 
 
 @swarm.command("join", usage="[OPTIONS] HOST:PORT")

@@ -31,8 +31,10 @@ TRANSFER_SECONDS = 600.0
 _ELSEWHERE = {
     "df": Lazy("swarmlet.cli.diskusage", "df", "Show disk usage of every node"),
     "events": Lazy("swarmlet.cli.events", "events", "Get real time events from the swarm"),
+    "install": Lazy("swarmlet.cli.install", "install", "Set up this host to run the daemon, and start it"),
     "prune": Lazy("swarmlet.cli.diskusage", "prune", "Remove unused data on every node"),
     "sockets": Lazy("swarmlet.cli.sockets", "sockets", hidden=True),
+    "uninstall": Lazy("swarmlet.cli.install", "uninstall", "Stop the daemon, and remove what install set up"),
 }
 
 

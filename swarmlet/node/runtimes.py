@@ -50,11 +50,12 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
     if not sign:
         return RuntimeChoice("process", "this host has no Docker Engine")
     # Only here: the engine's client costs a process without an engine 8 MiB.
-    from swarmlet.runtime.docker_connection import EngineUnusable, agreed_version
+    from swarmlet.runtime.docker_connection import EngineUnusable
+    from swarmlet.runtime.docker_support import examine
 
     url = engine_url(config.docker_host)
     try:
-        await agreed_version(url)
+        _, unsupported = await examine(url)
     except EngineUnusable as error:
         raise FailedPrecondition(f"{error.message}; or {_WITHOUT}") from error
     except Unavailable as error:
@@ -62,7 +63,12 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
             f"no Docker Engine answers at {url}, but {sign}: start it, name another with the daemon's "
             f"--docker-host, or {_WITHOUT} ({error.message})"
         ) from error
-    return RuntimeChoice("docker", sign)
+    if unsupported and config.runtime != "docker":
+        raise FailedPrecondition(
+            f"{unsupported}: install Docker Engine and run it as root, or {_WITHOUT}. With --runtime docker "
+            "it uses this engine all the same"
+        )
+    return RuntimeChoice("docker", f"{sign}; but {unsupported}" if unsupported else sign)
 
 
 def recall(config: DaemonConfig, state: StateDir) -> RuntimeChoice:

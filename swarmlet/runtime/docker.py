@@ -53,6 +53,7 @@ from swarmlet.runtime.docker_inventory import Inventory
 from swarmlet.runtime.docker_networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker_recovery import NetworkRecovery
 from swarmlet.runtime.docker_subnets import described_subnets, routed_subnets
+from swarmlet.runtime.docker_support import why_unsupported
 from swarmlet.runtime.docker_transfers import Transfers
 from swarmlet.runtime.docker_volumes import reconcile_volumes
 from swarmlet.runtime.hosts_file import hidden
@@ -110,6 +111,7 @@ class DockerRuntime(Containers):
         """Raises EngineUnavailable."""
         info = await self.engine.call(APIClient.info)
         self._info = info
+        self.networks.why_no_overlays = why_unsupported(info) or self.networks.why_no_overlays
         plugins = [
             plugin
             for plugin in described(info, await managed_plugins(self.engine))

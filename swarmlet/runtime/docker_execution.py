@@ -170,4 +170,7 @@ def _kill(pid: int, container_id: str) -> None:
     if record is None or not is_of_container:
         log.info("a command keeps running in its container", container=container_id)
         return
-    procfs.send_signal(record, signal.SIGKILL)
+    try:
+        procfs.send_signal(record, signal.SIGKILL)
+    except PermissionError:
+        log.warning("a command keeps running: the daemon lacks CAP_KILL", container=container_id)

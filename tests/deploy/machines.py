@@ -10,9 +10,10 @@ import os
 import shutil
 import socket
 import subprocess
+import tempfile
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from swarmlet.lab import hosts, processes
@@ -105,3 +106,13 @@ class Machines:
         )
         processes.remove_groups(self._group)
         shutil.rmtree(self.directory)
+
+
+@contextmanager
+def machines_in_memory() -> Iterator[Machines]:
+    """None is booted yet. In memory, because whole systems are written and deleted again."""
+    machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/dev/shm")))
+    try:
+        yield machines
+    finally:
+        machines.close()

@@ -8,7 +8,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.machines import Machines
+from tests.deploy.machines import Machines, machines_in_memory
 from tests.deploy.wheels import pack_requirements
 from tests.engine.engine import root_file_system
 
@@ -103,15 +102,16 @@ class Site:
         )
         return set(self.swarmlet(asked, "node", "ls", "--format", template).splitlines())
 
-    def until(self, true: Callable[[], bool], what: str, *, timeout: float = 60.0) -> None:
-        """Asks until it is so: a machine that boots announces itself by no event here."""
-        deadline = time.monotonic() + timeout
-        while not true():
-            assert time.monotonic() < deadline, f"after {timeout:.0f} s still not: {what}"
-            time.sleep(0.5)
-
     def containers(self, node: str) -> set[str]:
         return set(self.machines.run(node, "docker", "ps", "--quiet", "--no-trunc").split())
+
+
+def until(true: Callable[[], bool], what: str, *, timeout: float = 60.0, pause: float = 0.5) -> None:
+    """Asks until it is so: a machine that boots announces itself by no event here."""
+    deadline = time.monotonic() + timeout
+    while not true():
+        assert time.monotonic() < deadline, f"after {timeout:.0f} s still not: {what}"
+        time.sleep(pause)
 
 
 def changes(said: str) -> dict[str, int]:
@@ -124,11 +124,7 @@ def bare_site(managers: Sequence[str], workers: Sequence[str] = ()) -> Iterator[
     """Nothing of Swarmlet is on the machines yet. Skips the test where there can be none."""
     if reason := why_not("sshd"):
         pytest.skip(reason)
-    # In memory: whole systems are written and deleted again.
-    machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/dev/shm")))
-    try:
+    with machines_in_memory() as machines:
         pack_requirements("swarmlet", machines.directory / "wheels")
         machines.boot(*managers, *workers)
         yield Site(machines, managers, workers)
-    finally:
-        machines.close()

@@ -6,10 +6,7 @@ For many minutes, and so on demand: `python -m pytest -m deploy tests/deploy`, a
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -17,7 +14,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.deploy.site import ANSIBLE, Site, bare_site, changes
+from swarmlet import __version__
+from tests.deploy.site import Site, bare_site, changes, until
+from tests.deploy.wheels import build_wheel
 
 MANAGERS, WORKERS = ("node1", "node2", "node3"), ("node4",)
 NODES = (*MANAGERS, *WORKERS)
@@ -58,17 +57,7 @@ def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
 def site() -> Iterator[Site]:
     with bare_site(MANAGERS, WORKERS) as made:
         # A release that is there before that of the checkout.
-        directory = made.machines.directory
-        build = directory / "build.cfg"
-        build.write_text(f"[build]\nbuild_base = {directory / 'build'}\n")
-        command = (
-            f"{sys.executable} -m pip wheel -q --no-deps --wheel-dir {directory / 'wheels'} {ANSIBLE.parent}"
-        )
-        subprocess.run(
-            command.split(),
-            env={**os.environ, "DIST_EXTRA_CONFIG": str(build)},
-            check=True,
-        )
+        build_wheel(made.machines.directory)
         yield made
 
 
@@ -91,7 +80,7 @@ def test_a_dry_run_on_bare_hosts_changes_nothing(site: Site, at_first: dict[str,
 
 
 def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: Site) -> None:
-    said = site.play("site", "--extra-vars", "swarmlet_version=0.1.0")
+    said = site.play("site", "--extra-vars", f"swarmlet_version={__version__}")
 
     assert site.nodes("node2") == WHOLE
     assert "SWMTKN" not in said
@@ -108,7 +97,9 @@ def test_dry_runs_of_an_upgrade_and_of_a_removal_change_nothing(site: Site) -> N
 
     assert site.nodes("node1") == WHOLE
     for name in NODES:
-        assert site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() == "releases/0.1.0"
+        assert (
+            site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() == f"releases/{__version__}"
+        )
 
 
 def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
@@ -117,7 +108,7 @@ def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
 
     site.machines.run("node2", "systemctl", "kill", "--signal=KILL", "swarmlet")
     state = ("systemctl", "show", "swarmlet", "--property=NRestarts,ActiveState", "--value")
-    site.until(lambda: site.machines.run("node2", *state).split() == ["1", "active"], "another daemon")
+    until(lambda: site.machines.run("node2", *state).split() == ["1", "active"], "another daemon")
 
     assert len(before) == 1 and site.containers("node2") == before
 
@@ -128,7 +119,9 @@ def test_an_upgrade_of_all_nodes_loses_no_request(site: Site) -> None:
         assert answers() > 100
 
     releases = {site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() for name in NODES}
-    assert len(releases) == 1 and re.fullmatch(r"releases/0\.1\.0-[0-9a-f]{8}", releases.pop())
+    assert len(releases) == 1 and re.fullmatch(
+        rf"releases/{re.escape(__version__)}-[0-9a-f]{{8}}", releases.pop()
+    )
     assert site.nodes("node1") == WHOLE
 
 
@@ -137,7 +130,7 @@ def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:
     site.machines.boot("node3")
 
     known = ("sh", "-c", "swarmlet node inspect --format '{{.Status.State}}' self || true")
-    site.until(lambda: site.machines.run("node3", *known).strip() == "ready", "node3 is back")
+    until(lambda: site.machines.run("node3", *known).strip() == "ready", "node3 is back")
     assert site.nodes("node3") == WHOLE
 
 

@@ -1,14 +1,30 @@
-"""What Swarmlet needs, as wheels: from what is installed here, so that no package index is asked."""
+"""Swarmlet and what it needs, as wheels: from what is installed here, so that no package index is asked."""
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from importlib.metadata import Distribution, PackageNotFoundError, distribution
 from pathlib import Path
 from zipfile import ZipFile
 
 _OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
+
+
+def build_wheel(directory: Path) -> Path:
+    """Builds the checkout's wheel into `wheels` of this directory."""
+    settings = directory / "build.cfg"
+    settings.write_text(f"[build]\nbuild_base = {directory / 'build'}\n[egg_info]\negg_base = {directory}\n")
+    pip = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-index", "--no-build-isolation"]
+    subprocess.run(
+        [*pip, "--wheel-dir", directory / "wheels", Path(__file__).parents[2]],
+        env={**os.environ, "DIST_EXTRA_CONFIG": str(settings)},
+        check=True,
+    )
+    return next((directory / "wheels").glob("swarmlet-*.whl"))
 
 
 def pack_requirements(package: str, directory: Path) -> None:

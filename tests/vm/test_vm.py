@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.deploy.site import Site, changes
+from tests.deploy.site import Site, changes, until
 from tests.vm.lab import NODES, bare_machines, why_not
 from tests.vm.machines import VirtualMachines
 
@@ -42,11 +42,11 @@ def until_members(site: Site, asked: str, wanted: set[str]) -> None:
             return site.nodes(asked) == wanted
         return False
 
-    site.until(so, f"{asked} sees {wanted}", timeout=PATIENCE_SECONDS)
+    until(so, f"{asked} sees {wanted}", timeout=PATIENCE_SECONDS)
 
 
 def until_three_replicas_run_on(site: Site, *names: str) -> None:
-    site.until(
+    until(
         lambda: sum(len(site.containers(name)) for name in names) == 3,
         f"three replicas on {names}",
         timeout=PATIENCE_SECONDS,
@@ -95,7 +95,7 @@ def test_systemd_starts_a_killed_daemon_again_and_its_tasks_run_on(site: Site) -
     site.machines.run("node2", "systemctl", "kill", "--signal=KILL", "swarmlet")
 
     state = ("systemctl", "show", "swarmlet", "--property=NRestarts,ActiveState", "--value")
-    site.until(
+    until(
         lambda: site.machines.run("node2", *state).split() == ["1", "active"],
         "another daemon",
         timeout=PATIENCE_SECONDS,
@@ -127,7 +127,7 @@ def test_a_machine_that_has_power_again_comes_back_by_itself(site: Site) -> None
     site.machines.boot("node3")
 
     until_members(site, "node3", members(*NODES))
-    site.until(lambda: answers(site, "node3"), "node3 answers at the port", timeout=PATIENCE_SECONDS)
+    until(lambda: answers(site, "node3"), "node3 answers at the port", timeout=PATIENCE_SECONDS)
     assert balanced_to(site, "node3") == 3
 
 

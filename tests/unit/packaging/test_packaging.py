@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.install.host import PROGRAM, DaemonFlags
+from swarmlet.install.services import Systemd
+
 ROOT = Path(__file__).parents[3]
-UNIT = ROOT / "packaging" / "systemd" / "swarmlet.service"
+UNIT = ROOT / "swarmlet" / "install" / "files" / "swarmlet.service"
 
 needs_systemd = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed"
@@ -41,16 +44,19 @@ def test_ansible_shows_results_as_people_read_them(tmp_path: Path) -> None:
 
 
 @needs_systemd
-def test_systemd_understands_the_unit(tmp_path: Path) -> None:
+def test_systemd_understands_the_units(tmp_path: Path) -> None:
     program = tmp_path / "swarmlet"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    unit = tmp_path / UNIT.name
-    # What the unit starts, and its man page, are not installed here.
-    text = re.sub("/usr/local/bin/swarmlet", str(program), UNIT.read_text())
-    unit.write_text(re.sub("(?m)^Documentation=.*\n", "", text))
+    flags = DaemonFlags((), Path("/run/swarmlet/swarmlet.sock"), "", "root", tmp_path, "auto", "")
+    for path, text in Systemd().files(flags, as_docker=True).items():
+        unit = tmp_path / path.relative_to("/etc/systemd/system")
+        unit.parent.mkdir(exist_ok=True)
+        # What the unit starts, and its man page, are not installed here.
+        unit.write_text(re.sub("(?m)^Documentation=.*\n", "", text.replace(str(PROGRAM), str(program))))
 
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    command = ["systemd-analyze", "verify", *filter(Path.is_file, tmp_path.glob("swarmlet*.s*"))]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert (done.returncode, done.stderr) == (0, "")
 

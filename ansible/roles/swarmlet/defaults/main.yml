@@ -22,6 +22,10 @@ swarmlet_firewall: auto
 # UDP, for packets of containers between nodes. A swarm keeps the port that it was made with.
 swarmlet_data_path_port: 4789
 
+# Swarmlet answers at /run/docker.sock, so that plain `docker` reaches the swarm. This restarts the engine once,
+# and is refused while containers run there.
+swarmlet_as_docker: false
+
 # Off for hosts that share a kernel with others, as containers do.
 swarmlet_kernel_settings: true
 

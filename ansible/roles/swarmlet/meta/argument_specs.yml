@@ -22,6 +22,9 @@ argument_specs:
       swarmlet_firewall:
         description: The firewall that is told who the other nodes are.
         choices: [auto, ufw, firewalld, none]
+      swarmlet_as_docker:
+        description: Whether Swarmlet answers at /run/docker.sock, in place of the engine.
+        type: bool
       swarmlet_kernel_settings:
         description: Whether to load modules and to write sysctls.
         type: bool

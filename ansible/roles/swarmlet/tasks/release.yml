@@ -59,3 +59,14 @@
   check_mode: false
   changed_when: false
   when: swarmlet_version == ''
+
+- name: See whether the release installs itself
+  ansible.builtin.include_tasks: installer.yml
+  vars:
+    swarmlet_program: "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}/bin/swarmlet"
+
+- name: Check that it does
+  ansible.builtin.assert:
+    that: swarmlet_installer.rc == 0 or ansible_check_mode
+    quiet: true
+    fail_msg: Release {{ swarmlet_release }} has no `system install`. Use the playbooks that came with it.

@@ -42,12 +42,21 @@
       changed_when: true
       when: swarmlet_staying != []
 
-- name: Stop the daemon
+- name: See whether the release uninstalls itself
+  ansible.builtin.include_tasks: installer.yml
+
+- name: Remove the service
+  ansible.builtin.command:
+    argv: ["{{ swarmlet_program }}", system, uninstall, --force]
+  changed_when: true
+  when: swarmlet_installer.rc == 0
+
+- name: Stop the daemon of an earlier release
   ansible.builtin.service:
     name: swarmlet
     state: stopped
     enabled: false
-  when: swarmlet_info.rc == 0
+  when: swarmlet_installer.rc != 0 and swarmlet_info.rc == 0
 
 - name: Find its man pages
   ansible.builtin.find:

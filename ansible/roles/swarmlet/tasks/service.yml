@@ -1,31 +1,30 @@
 ---
-- name: Write the daemon's flags
-  ansible.builtin.template:
-    src: swarmlet.default.j2
-    dest: /etc/default/swarmlet
-    mode: "0644"
-  notify: Restart Swarmlet
+- name: See whether the release installs itself
+  ansible.builtin.include_tasks: installer.yml
 
-- name: Install the unit
-  when: swarmlet_init == 'systemd'
-  block:
-    - name: Copy the unit
-      ansible.builtin.copy:
-        src: "{{ swarmlet_packaging }}/systemd/swarmlet.service"
-        dest: /etc/systemd/system/swarmlet.service
-        mode: "0644"
-      notify: [Reload systemd, Restart Swarmlet]
+# It restarts the daemon if needed, while tasks run on. One host at a time, so that managers keep a majority.
+- name: Set up the service, and start it
+  ansible.builtin.command:
+    argv: >-
+      {{ [swarmlet_program, 'system', 'install'] + (['--dry-run'] if ansible_check_mode else [])
+         + (['--as-docker'] if swarmlet_as_docker | bool else [])
+         + ([] if swarmlet_kernel_settings | bool else ['--no-kernel-settings']) }}
+  register: swarmlet_installed
+  changed_when: ('Nothing to change' not in swarmlet_installed.stdout)
+  check_mode: false
+  throttle: 1
+  when: swarmlet_installer.rc == 0
 
-    - name: Have the socket's directory made at every boot
-      ansible.builtin.copy:
-        src: "{{ swarmlet_packaging }}/systemd/swarmlet.tmpfiles"
-        dest: /etc/tmpfiles.d/swarmlet.conf
-        mode: "0644"
+- name: Show its warnings
+  ansible.builtin.debug:
+    var: swarmlet_installed.stderr_lines
+  when: swarmlet_installed.stderr | default('') != ''
 
-- name: Install the init script
-  ansible.builtin.copy:
-    src: "{{ swarmlet_packaging }}/sysvinit/swarmlet"
-    dest: /etc/init.d/swarmlet
-    mode: "0755"
-  notify: Restart Swarmlet
-  when: swarmlet_init == 'sysvinit'
+# Release 0.1 keeps the service that its own playbooks have set up.
+- name: Start the daemon of an earlier release
+  ansible.builtin.service:
+    name: swarmlet
+    state: "{{ 'restarted' if swarmlet_flags.changed | default(false) else 'started' }}"
+    enabled: true
+  throttle: 1
+  when: swarmlet_installer.rc != 0 and swarmlet_current.stat.exists

@@ -35,7 +35,7 @@
   ansible.builtin.include_tasks: switch.yml
 
 - name: Restart the daemon
-  ansible.builtin.meta: flush_handlers
+  ansible.builtin.include_tasks: service.yml
 
 - name: Wait until the node is back
   ansible.builtin.command:

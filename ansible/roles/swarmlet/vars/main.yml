@@ -1,7 +1,6 @@
 ---
 swarmlet_checkout: "{{ role_path | dirname | dirname | dirname }}"
-swarmlet_packaging: "{{ swarmlet_checkout }}/packaging"
-swarmlet_init: "{{ 'systemd' if ansible_facts.service_mgr == 'systemd' else 'sysvinit' }}"
+swarmlet_program: "{{ swarmlet_directory }}/current/bin/swarmlet"
 
 # What nodes open to each other; published ports come on top. ESP is for encrypted networks, whose packets
 # pass the firewall again when they are decrypted: to UDP 4793, which the daemon guards against others.
@@ -26,7 +25,7 @@ swarmlet_upgrade_label: swarmlet.upgrade
 # Who is asked of this node while its own daemon may be away.
 swarmlet_witness: "{{ groups['managers'] | difference([inventory_hostname]) | first | default(inventory_hostname) }}"
 
-# What `remove` takes away, besides man pages.
+# What `remove` takes away, besides man pages. Most of it is left only by release 0.1, which has no `uninstall`.
 swarmlet_files:
   - "{{ swarmlet_directory }}"
   - /var/lib/swarmlet

@@ -1,0 +1,6 @@
+"""Sets a host up to run the daemon as a service, and takes that away again.
+
+Called by `swarmlet system install` and `uninstall`, which Ansible calls. `checks` looks at the host, `plan`
+compares it with what it should be, and nothing changes until the caller runs the plan's steps. The units
+and settings are in `files/`. It never touches a swarm's state.
+"""

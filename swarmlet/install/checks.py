@@ -1,0 +1,167 @@
+"""Checks of a host before anything is installed. They change nothing.
+
+Each raises FailedPrecondition for what keeps the daemon from working, and returns warnings for the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import socket
+import struct
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from swarmlet.api.errors import FailedPrecondition, Unavailable
+from swarmlet.install import host
+from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
+from swarmlet.runtime.docker_connection import EngineUnusable
+from swarmlet.runtime.docker_support import examine
+from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path
+
+ENGINE_SETTINGS = Path("/etc/docker/daemon.json")
+_MODULES = {
+    "vxlan": "overlay networks and the routing mesh will not work",
+    "ip_vs": "nftables will balance services",
+}
+_AS_PROCESSES = f"to run tasks as processes instead, add --runtime=process to {SETTINGS}"
+
+
+@dataclass(frozen=True)
+class Engine:
+    """What the checks found; the defaults stand for a host without an engine."""
+
+    info: Mapping[str, Any] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    needs_forwarding: bool = False
+    """Whether the engine leaves it to others to turn on IP forwarding."""
+
+    @property
+    def is_in_swarm(self) -> bool:
+        return (self.info.get("Swarm") or {}).get("LocalNodeState", "inactive") not in ("", "inactive")
+
+    @property
+    def containers_at_risk(self) -> int:
+        """How many containers a restart of the engine stops."""
+        return 0 if self.info.get("LiveRestoreEnabled") else int(self.info.get("ContainersRunning", 0))
+
+
+def check_python(program: Path) -> list[str]:
+    """Whether this installation can run the daemon, as a service of root."""
+    try:
+        host.run(sys.executable, "-P", "-c", "import swarmlet.node.daemon, pyroute2")
+    except FailedPrecondition as error:
+        raise FailedPrecondition(
+            f"{sys.executable} cannot load the daemon: {error.message.splitlines()[-1]}. Install Swarmlet "
+            "with its dependencies in a virtual environment of Python 3.11 or newer"
+        ) from None
+    real = program.resolve()
+    if foreign := [path for path in (real, *real.parents) if path.stat().st_uid != 0]:
+        return [f"{foreign[0]} does not belong to root, who will run what its owner puts there"]
+    return []
+
+
+def check_kernel() -> list[str]:
+    release = os.uname().release
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):
+        raise FailedPrecondition(f"Linux 5.3 or newer is required; this kernel is {release}") from None
+    warnings = []
+    # Without that directory, nothing tells which parts are built in.
+    if Path("/lib/modules", release).is_dir():
+        for name, effect in _MODULES.items():
+            if not Path("/sys/module", name).exists() and not host.succeeds("modprobe", "--dry-run", name):
+                warnings.append(f"the kernel has no module {name}: {effect}")
+    if not _has("nft") and not _has("iptables"):
+        warnings.append("neither nftables nor iptables is installed: overlay networks will not work")
+    return warnings
+
+
+def check_engine(flags: DaemonFlags, url: str) -> Engine:
+    """`url` is the engine's address, or empty for the default."""
+    if flags.runtime == "process":
+        return Engine()
+    path = socket_path(url or DEFAULT_URL)
+    if not url and flags.runtime == "auto" and path is not None and not path.exists() and not _has("dockerd"):
+        podman = " (Podman cannot take its place)" if _has("podman") else ""
+        return Engine(warnings=[f"this host has no Docker Engine{podman}: tasks will run as processes"])
+    try:
+        info, unsupported = asyncio.run(examine(url or DEFAULT_URL))
+    except EngineUnusable as error:
+        raise FailedPrecondition(error.message) from error
+    except Unavailable as error:
+        raise FailedPrecondition(f"{error.message}\n{_why_engine_is_silent()}; {_AS_PROCESSES}") from error
+    if unsupported and flags.runtime != "docker":
+        raise FailedPrecondition(
+            f"{unsupported}. Install Docker Engine and run it as root; {_AS_PROCESSES}, and to use this "
+            "engine all the same, --runtime=docker"
+        )
+    backend = (info.get("FirewallBackend") or {}).get("Driver", "").partition("+")[0]
+    engine = Engine(
+        info, [unsupported] if unsupported else [], "nftables" in (backend, _configured_backend())
+    )
+    if engine.needs_forwarding:
+        engine.warnings.append(
+            "with its firewall backend nftables, the engine needs IP forwarding turned on at boot, and does "
+            "not keep this host from routing between its other networks: your firewall has to"
+        )
+    if engine.is_in_swarm:
+        engine.warnings.append(
+            'the engine is in a Docker swarm: run "docker swarm leave" before this host joins one of Swarmlet'
+        )
+    return engine
+
+
+def check_engine_can_move(flags: DaemonFlags, engine: Engine) -> None:
+    """For --as-docker, which moves the engine by changing the address of its socket unit."""
+    if flags.docker_host or flags.docker_socket or flags.runtime == "process":
+        raise FailedPrecondition(
+            f"--as-docker chooses the sockets itself: remove --docker-host, DOCKER_HOST, --docker-socket and "
+            f"--runtime=process from {SETTINGS}"
+        )
+    if not engine.info:
+        raise FailedPrecondition("--as-docker needs a Docker Engine")
+    if engine.is_in_swarm:
+        raise FailedPrecondition(
+            'the engine is in a Docker swarm, which --as-docker would hide: run "docker swarm leave" first'
+        )
+    if _listening_process(DOCKER_SOCKET) != 1 or not host.succeeds("systemctl", "is-active", "docker.socket"):
+        raise FailedPrecondition(
+            f"--as-docker needs an engine that gets {DOCKER_SOCKET} from the unit docker.socket: start "
+            f'dockerd with "-H fd://" in place of that path, also in "hosts" of {ENGINE_SETTINGS}'
+        )
+
+
+def _listening_process(path: Path) -> int:
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.connect(str(path))
+        credentials = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    return int(struct.unpack("3i", credentials)[0])
+
+
+def _why_engine_is_silent() -> str:
+    if rootless := next(Path("/run/user").glob("*/docker.sock"), None):
+        return f"The engine at {rootless} is rootless, which Swarmlet does not support. Start one as root"
+    if _has("podman") and not _has("dockerd"):
+        return "This host has Podman, which Swarmlet does not support. Install Docker Engine"
+    if _configured_backend() == "nftables" and Path("/proc/sys/net/ipv4/ip_forward").read_text() == "0\n":
+        return 'With its firewall backend nftables it needs "sysctl -w net.ipv4.ip_forward=1". Then start it'
+    return "Start the engine"
+
+
+def _configured_backend() -> str:
+    """What the engine will use from its next start on, if its settings say so."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        return str(json.loads(ENGINE_SETTINGS.read_text()).get("firewall-backend", ""))
+    return ""
+
+
+def _has(program: str) -> bool:
+    return shutil.which(program, path=SEARCH_PATH) is not None

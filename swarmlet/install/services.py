@@ -1,0 +1,163 @@
+"""The host's service manager: the files that it needs, and the steps that start and stop the daemon."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+from string import Template
+from typing import Final
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.install.host import (
+    MOVED_ENGINE_SOCKET,
+    SEARCH_PATH,
+    DaemonFlags,
+    Step,
+    answers,
+    packaged,
+    run,
+    succeeds,
+)
+
+_UNITS: Final = Path("/etc/systemd/system")
+_SERVICE, _SOCKET, _AS_DOCKER = "swarmlet.service", "swarmlet.socket", "swarmlet-as-docker.socket"
+_AS_DOCKER_FILES: Final = {
+    _UNITS / "docker.socket.d/swarmlet.conf": "engine-socket.conf",
+    _UNITS / _AS_DOCKER: _AS_DOCKER,
+    _UNITS / "swarmlet.service.d/as-docker.conf": "as-docker.conf",
+}
+_SCRIPTS: Final = Path("/etc/init.d")
+_PID_FILE: Final = Path("/run/swarmlet.pid")
+
+
+class Systemd:
+    paths: Final = (_UNITS / _SERVICE, _UNITS / _SOCKET, *_AS_DOCKER_FILES)
+    log: Final = "journalctl -u swarmlet"
+
+    def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
+        listen = "\n".join(f"ListenStream={str(path).replace('%', '%%')}" for path in flags.sockets)
+        sockets = Template(packaged(_SOCKET)).substitute(listen=listen, group=flags.group or "root")
+        more = {path: packaged(name) for path, name in _AS_DOCKER_FILES.items() if as_docker}
+        return {_UNITS / _SERVICE: packaged(_SERVICE), _UNITS / _SOCKET: sockets, **more}
+
+    def is_as_docker(self) -> bool:
+        """Whether --as-docker was given before, even if that run did not finish."""
+        return any(path.exists() for path in _AS_DOCKER_FILES)
+
+    def has_moved_engine(self) -> bool:
+        return self.is_as_docker() and answers(MOVED_ENGINE_SOCKET)
+
+    def daemon_pid(self) -> int:
+        """0 if the service does not run."""
+        if not _is_active(_SERVICE):
+            return 0
+        return int(run("systemctl", "show", "--property=MainPID", "--value", _SERVICE))
+
+    def holds_sockets(self) -> bool:
+        return _is_active(_SOCKET)
+
+    def prepare(self, changed: Collection[Path], *, as_docker: bool) -> list[Step]:
+        """The steps between writing the `changed` files and starting the daemon."""
+        units = [_SERVICE, _SOCKET, *([_AS_DOCKER] if as_docker else [])]
+        steps = []
+        if changed or "yes" in run("systemctl", "show", "--property=NeedDaemonReload", "--value", *units):
+            steps.append(_systemctl("reload", "systemd's units", "daemon-reload"))
+        if disabled := [unit for unit in units if not succeeds("systemctl", "is-enabled", unit)]:
+            steps.append(_systemctl("enable", ", ".join(disabled), "enable", *disabled))
+        if as_docker and not self.has_moved_engine():
+            # The daemon's start brings it back, after the sockets: its containers may mount them.
+            steps.append(_stop_engine())
+        if _UNITS / _SOCKET in changed and _is_active(_SOCKET):
+            steps.append(_systemctl("close", "the daemon's old sockets", "stop", _SOCKET))
+        return steps
+
+    def restart(self) -> None:
+        run("systemctl", "restart", _SERVICE)
+
+    def stop(self) -> list[Step]:
+        """The steps before the files are removed."""
+        # The engine first: it calls the daemon when it stops containers on the swarm's networks.
+        steps = [_stop_engine()] if self.is_as_docker() else []
+        if units := [unit for unit in (_AS_DOCKER, _SOCKET, _SERVICE) if (_UNITS / unit).exists()]:
+            steps.append(_systemctl("stop", ", ".join(units), "stop", *units))
+            steps.append(_systemctl("disable", ", ".join(units), "disable", *units))
+        return steps
+
+    def finish_removal(self) -> list[Step]:
+        """The steps after the files are removed."""
+        steps = []
+        if any(path.exists() for path in self.paths):
+            steps.append(_systemctl("reload", "systemd's units", "daemon-reload"))
+        if self.is_as_docker():
+            what = "the engine at /run/docker.sock"
+            steps.append(_systemctl("start", what, "start", "docker.socket", "docker.service"))
+        return steps
+
+
+class InitScripts:
+    """The same methods as `Systemd`, for Debian's System V init."""
+
+    paths: Final = (_SCRIPTS / "swarmlet-sockets", _SCRIPTS / "swarmlet")
+    log: Final = "tail /var/log/swarmlet.log"
+
+    def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
+        return {path: packaged(f"{path.name}.init") for path in self.paths}
+
+    def is_as_docker(self) -> bool:
+        return False
+
+    def has_moved_engine(self) -> bool:
+        return False
+
+    def daemon_pid(self) -> int:
+        is_running = succeeds("start-stop-daemon", "--status", "--pidfile", str(_PID_FILE))
+        return int(_PID_FILE.read_text()) if is_running else 0
+
+    def holds_sockets(self) -> bool:
+        return False
+
+    def prepare(self, changed: Collection[Path], *, as_docker: bool) -> list[Step]:
+        return [
+            Step("enable", str(path), partial(run, "update-rc.d", path.name, "defaults"))
+            for path in self.paths
+            if not any(Path("/etc").glob(f"rc?.d/S??{path.name}"))
+        ]
+
+    def restart(self) -> None:
+        run(str(_SCRIPTS / "swarmlet"), "restart")
+
+    def stop(self) -> list[Step]:
+        present = [path for path in self.paths if path.exists()]
+        steps = [Step("stop", str(path), partial(run, str(path), "stop")) for path in present[-1:]]
+        for path in present:
+            steps.append(Step("disable", str(path), partial(run, "update-rc.d", "-f", path.name, "remove")))
+        return steps
+
+    def finish_removal(self) -> list[Step]:
+        return []
+
+
+def service_manager() -> Systemd | InitScripts:
+    """Raises FailedPrecondition if the host has neither."""
+    if Path("/run/systemd/system").is_dir():
+        return Systemd()
+    if all(shutil.which(name, path=SEARCH_PATH) for name in ("start-stop-daemon", "update-rc.d")):
+        return InitScripts()
+    raise FailedPrecondition(
+        "this host runs neither systemd nor Debian's init scripts: have its service manager run "
+        '"swarmlet system sockets" before the engine, and "swarmlet daemon" after it'
+    )
+
+
+def _is_active(unit: str) -> bool:
+    return succeeds("systemctl", "is-active", unit)
+
+
+def _systemctl(verb: str, what: str, *words: str) -> Step:
+    return Step(verb, what, partial(run, "systemctl", *words))
+
+
+def _stop_engine() -> Step:
+    return _systemctl("stop", "the engine, to move its socket", "stop", "docker.socket", "docker.service")

@@ -1,0 +1,87 @@
+"""What the installer and the daemon say of engines that they cannot fully use."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.install import checks
+from swarmlet.install.host import DaemonFlags
+from swarmlet.install.services import Systemd
+from swarmlet.node.config import DaemonConfig
+from swarmlet.node.runtimes import decide, sentence
+from swarmlet.runtime.docker import DockerRuntime
+from tests.mockengine import mock_engine
+
+FLAGS = DaemonFlags((), Path("/run/swarmlet/swarmlet.sock"), "", "swarmlet", Path("/state"), "auto", "")
+PODMAN = {"ApiVersion": "1.44", "Components": [{"Name": "Podman Engine"}]}
+UNSUPPORTED = [({"BuildahVersion": "1.39"}, "Podman"), ({"SecurityOptions": ["name=rootless"]}, "rootless")]
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch):
+    monkeypatch.setattr(checks, "ENGINE_SETTINGS", tmp_path / "daemon.json")
+    with mock_engine(tmp_path / "d.sock") as engine:
+        yield engine
+
+
+@pytest.mark.parametrize(("info", "name"), UNSUPPORTED)
+def test_an_unsupported_engine_is_refused_by_name_unless_it_is_asked_for(engine, info, name):
+    engine.info.update(info)
+    config = DaemonConfig(Path("/state"), Path("/socket"), docker_host=engine.url)
+
+    with pytest.raises(FailedPrecondition, match=f"the engine is {name}"):
+        checks.check_engine(FLAGS, engine.url)
+    with pytest.raises(FailedPrecondition, match=f"the engine is {name}"):
+        asyncio.run(decide(config))
+    assert name in checks.check_engine(replace(FLAGS, runtime="docker"), engine.url).warnings[0]
+    assert name in sentence(asyncio.run(decide(replace(config, runtime="docker"))))
+
+
+def test_podman_is_known_by_its_version_too(engine):
+    engine.answers["GET /version"] = lambda request: request.say(200, PODMAN)
+
+    with pytest.raises(FailedPrecondition, match="the engine is Podman"):
+        checks.check_engine(FLAGS, engine.url)
+
+
+@pytest.mark.parametrize(("info", "name"), UNSUPPORTED)
+async def test_a_node_on_such_an_engine_offers_no_overlays_and_says_why(engine, info, name):
+    engine.info.update(info)
+    runtime = DockerRuntime(engine.url, owner="node", hostname="host")
+    runtime.set_overlay_support("", "ipvs", "")
+
+    described = await runtime.describe()
+    await runtime.close()
+
+    assert name in described.engine.without_overlays
+    assert "overlay" not in [plugin.name for plugin in described.engine.plugins]
+
+
+def test_only_an_engine_with_the_backend_nftables_needs_forwarding_turned_on(engine):
+    assert checks.check_engine(FLAGS, engine.url) == checks.Engine(engine.info)
+
+    checks.ENGINE_SETTINGS.write_text('{"firewall-backend": "nftables"}')
+    assert checks.check_engine(FLAGS, engine.url).needs_forwarding
+
+    checks.ENGINE_SETTINGS.unlink()
+    engine.info["FirewallBackend"] = {"Driver": "nftables+firewalld"}
+    assert checks.check_engine(FLAGS, engine.url).needs_forwarding
+
+
+def test_an_engine_in_a_docker_swarm_is_not_moved_aside(engine):
+    engine.info["Swarm"] = {"LocalNodeState": "active"}
+
+    with pytest.raises(FailedPrecondition, match="docker swarm leave"):
+        checks.check_engine_can_move(FLAGS, checks.check_engine(FLAGS, engine.url))
+
+
+def test_systemd_listens_only_where_the_daemons_flags_say():
+    files = Systemd().files(replace(FLAGS, socket=Path("/run/a.sock"), docker_socket="none"), as_docker=False)
+
+    lines = files[Path("/etc/systemd/system/swarmlet.socket")].splitlines()
+    assert [line for line in lines if line.startswith("Listen")] == ["ListenStream=/run/a.sock"]
