@@ -125,6 +125,6 @@ def bare_site(managers: Sequence[str], workers: Sequence[str] = ()) -> Iterator[
     if reason := why_not("sshd"):
         pytest.skip(reason)
     with machines_in_memory() as machines:
-        pack_requirements("swarmlet", machines.directory / "wheels")
+        pack_requirements(machines.directory / "wheels")
         machines.boot(*managers, *workers)
         yield Site(machines, managers, workers)

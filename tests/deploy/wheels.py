@@ -6,11 +6,13 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Iterable, Iterator
 from importlib.metadata import Distribution, PackageNotFoundError, distribution
 from pathlib import Path
 from zipfile import ZipFile
 
+_CHECKOUT = Path(__file__).parents[2]
 _OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
 
 
@@ -20,21 +22,23 @@ def build_wheel(directory: Path) -> Path:
     settings.write_text(f"[build]\nbuild_base = {directory / 'build'}\n[egg_info]\negg_base = {directory}\n")
     pip = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-index", "--no-build-isolation"]
     subprocess.run(
-        [*pip, "--wheel-dir", directory / "wheels", Path(__file__).parents[2]],
+        [*pip, "--wheel-dir", directory / "wheels", _CHECKOUT],
         env={**os.environ, "DIST_EXTRA_CONFIG": str(settings)},
         check=True,
     )
     return next((directory / "wheels").glob("swarmlet-*.whl"))
 
 
-def pack_requirements(package: str, directory: Path) -> None:
-    """Writes a wheel of every package that this one needs, and of those that they need."""
-    for found in _required(package, set()):
+def pack_requirements(directory: Path) -> None:
+    """Writes a wheel of every package that the checkout needs, and of those that they need."""
+    # Not from the installed metadata, which is as old as the environment.
+    project = tomllib.loads((_CHECKOUT / "pyproject.toml").read_text())["project"]
+    for found in _required(project["dependencies"], set()):
         _pack(found, directory)
 
 
-def _required(package: str, seen: set[str]) -> Iterator[Distribution]:
-    for requirement in distribution(package).requires or ():
+def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[Distribution]:
+    for requirement in requirements:
         name = re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower()
         if name in seen or "extra ==" in requirement:
             continue
@@ -44,7 +48,7 @@ def _required(package: str, seen: set[str]) -> Iterator[Distribution]:
         except PackageNotFoundError:
             # For another system, or another Python.
             continue
-        yield from _required(name, seen)
+        yield from _required(distribution(name).requires or (), seen)
 
 
 def _pack(installed: Distribution, directory: Path) -> None:

@@ -31,7 +31,7 @@ def bare_machines() -> Iterator[Site]:
     """Switched on, with nothing installed. Nothing is left of them afterwards."""
     machines = VirtualMachines(Path(tempfile.mkdtemp(prefix="swvm-")))
     try:
-        pack_requirements("swarmlet", machines.directory / "wheels")
+        pack_requirements(machines.directory / "wheels")
         machines.make_disk()
         machines.boot(*NODES)
         yield Site(machines, NODES, own_kernels=True)

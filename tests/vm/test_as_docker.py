@@ -43,7 +43,7 @@ def machines():
         pytest.skip(reason)
     machines = VirtualMachines(Path(tempfile.mkdtemp(prefix="swvm-")))
     try:
-        pack_requirements("swarmlet", machines.directory / "wheels")
+        pack_requirements(machines.directory / "wheels")
         build_wheel(machines.directory)
         image.make_prepared(machines.directory, wheels=machines.directory / "wheels", key=machines.key)
         machines.boot(*NODES)
