@@ -136,7 +136,7 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
     plan.steps += manager.finish_removal()
     if pages := {*_pages(), *filter(Path.exists, (SHARE / name for name in manual))}:
         what = f"man pages and completions in {SHARE}"
-        plan.steps.append(Step("remove", what, lambda: [path.unlink() for path in pages]))
+        plan.steps.append(Step("remove", what, partial(_remove, *pages)))
     if _FORWARDING_SETTING in _text(_SYSCTL):
         plan.warnings.append(
             f"the engine needs {_FORWARDING_SETTING.strip()} at boot: set it in /etc/sysctl.d"
@@ -249,11 +249,12 @@ def _make_parents(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
 
 
-def _remove(path: Path) -> None:
-    path.unlink()
-    if path.parent.name.endswith((".service.d", ".socket.d")):
-        with contextlib.suppress(OSError):
-            path.parent.rmdir()
+def _remove(*paths: Path) -> None:
+    for path in paths:
+        path.unlink()
+        if path.parent.name.endswith((".service.d", ".socket.d")):
+            with contextlib.suppress(OSError):
+                path.parent.rmdir()
 
 
 def _remove_sockets(sockets: list[Path]) -> None:
