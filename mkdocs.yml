@@ -53,3 +53,5 @@ nav:
   - More:
       - Architecture: architecture.md
       - Measurements: measured.md
+      - Security: security.md
+      - Contributing: contributing.md

@@ -27,6 +27,8 @@ PAGES = sorted(
     [
         *ROOT.glob("docs/*.md"),
         ROOT / "README.md",
+        ROOT / "CONTRIBUTING.md",
+        ROOT / "SECURITY.md",
         ROOT / "ansible" / "README.md",
         ROOT / "vagrant" / "README.md",
     ]

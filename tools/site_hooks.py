@@ -19,6 +19,8 @@ from swarmlet.cli.commandtree import Described, described_commands
 ELSEWHERE = {
     "index.md": "README.md",
     "ansible.md": "ansible/README.md",
+    "contributing.md": "CONTRIBUTING.md",
+    "security.md": "SECURITY.md",
     "vagrant.md": "vagrant/README.md",
 }
 """Page -> where its text is in the repository."""

@@ -1,0 +1,31 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: debian:12
+      # The tests start engines and make hosts out of namespaces. An engine cannot keep its data on the
+      # container's own overlay file system, hence the volumes. Daemons outlive their parents, hence --init.
+      options: --privileged --init --cgroupns=host --volume /tmp --volume /var/lib/docker --volume /var/cache/swarmlet
+    steps:
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends ca-certificates git python3
+      - uses: actions/checkout@v4
+        with:
+          # The version counts the commits, and a test upgrades from the last release.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: bash .ci/run
