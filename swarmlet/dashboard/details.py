@@ -1,4 +1,4 @@
-"""Details that a page requests once: an object as `inspect` shows it, a log file, a diagnosis."""
+"""Details that a page requests once: an object as `inspect` shows it, a log file, a diagnosis, sizes."""
 
 from __future__ import annotations
 
@@ -138,3 +138,20 @@ async def diagnose(request: web.Request) -> web.Response:
             ],
         }
     )
+
+
+async def volume_sizes(request: web.Request) -> web.Response:
+    """Bytes by node id and volume name. Slow: the engines look at every file."""
+    control = await control_of(request)
+    nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
+    hostnames = {node.id: node.description.hostname for node in nodes}
+    sizes: dict[str, dict[str, int]] = {}
+    errors = []
+    async with aclosing(control.disk_usage(pb.DiskUsageRequest(verbose=True))) as responses:
+        async for usage in responses:
+            if usage.error:
+                errors.append(f"No sizes from {hostnames.get(usage.node_id) or usage.node_id}: {usage.error}")
+            for kind in usage.kinds:
+                if kind.type == "Local Volumes":
+                    sizes[usage.node_id] = {item.name: item.size_bytes for item in kind.items}
+    return web.json_response({"nodes": sizes, "errors": errors})

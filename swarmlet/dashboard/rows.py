@@ -138,10 +138,11 @@ def task_row(task: pb.Task) -> Row:
         "message": status.message if status.err else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,
+        "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }
     if task.left_volumes_on:
-        row.update(leftOn=task.left_volumes_on, leftVolumes=volume_names(task))
+        row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
     if task.HasField("job_iteration"):
         row["iteration"] = task.job_iteration.index
     return {key: value for key, value in row.items() if value or key in ("iteration", "state")}
@@ -176,7 +177,7 @@ def file_row(value: pb.Secret | pb.Config) -> Row:
 
 
 def claim_row(claim: pb.VolumeClaim) -> Row:
-    spec = claim.spec
+    spec, move = claim.spec, claim.move
     return {
         "id": claim.id,
         "name": spec.name,
@@ -184,6 +185,13 @@ def claim_row(claim: pb.VolumeClaim) -> Row:
         "node": spec.node_id,
         "hostname": spec.hostname,
         "released": spec.released,
+        "move": {
+            "state": word_of(pb.VolumeMoveState, move.state),
+            "to": move.target_node_id,
+            "size": move.size_bytes,
+            "copied": move.copied_bytes,
+            "error": move.error,
+        },
     }
 
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import signal
 import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
@@ -18,9 +16,10 @@ import pytest
 import yaml
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hostinit, hosts
+from swarmlet.lab import hosts
 from swarmlet.node.metrics.catalogue import By, Kind, all_metrics
 from tests.e2e.conftest import SLEEPER, Commands, Daemons, running_lab
+from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
 
 MONITORING = Path(__file__).parents[2] / "packaging" / "monitoring"
@@ -83,7 +82,7 @@ def test_a_real_prometheus_shows_what_the_kernel_counts(short_tmp: Path) -> None
         # An engine tells once a second what its containers use, and a scrape may not take longer than this.
         with prometheus(short_tmp, f"{machine}:9090", [f"{address}:{PORT}"], interval="3s") as ask:
             lab.lab("image", "load", str(image), "--name", IMAGE)
-            serve_metrics(lab, "manager1", f"{address}:{PORT}")
+            restart_daemon(lab, "manager1", "--metrics-addr", f"{address}:{PORT}")
             lab.swarmlet("network", "create", "-d", "overlay", "front")
             lab.create("web", "-p", "8080:80", "--network", "front", IMAGE, "sh", "-c", CALLS_ITSELF)
             lab.until(lambda: _answers(f"http://{address}:8080/"), "the published port")
@@ -96,20 +95,6 @@ def test_a_real_prometheus_shows_what_the_kernel_counts(short_tmp: Path) -> None
             assert all(_answers(f"http://{address}:8080/") for _ in range(3))
 
             lab.until(lambda: _connections(ask) >= before + 3, "three connections more")
-
-
-def serve_metrics(lab: Commands, node: str, address: str) -> None:
-    """Has the daemon of a lab's host start anew, with metrics there."""
-    directory = lab.directory / node
-    plan = hostinit.Plan.load(directory)
-    (daemon,) = (service for service in plan.services if service.name == "daemon")
-    daemon.command.extend(["--metrics-addr", address])
-    plan.save(directory)
-    running = cluster.Lab.load(lab.directory)
-    for pid in running.daemon_pids(node):
-        os.kill(pid, signal.SIGKILL)
-    lab.until(lambda: not running.daemon_pids(node), "the daemon's end")
-    lab.lab("start", node)
 
 
 def _kernels_part(lab: Commands) -> set[By]:

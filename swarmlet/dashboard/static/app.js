@@ -2,7 +2,7 @@
 
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
 import { all, ask, line, logIn, me, nameOf, pass, problems, standing } from "./state.js";
-import { Ago, clock, focusFilter, go, Mark, place } from "./parts.js";
+import { Ago, clock, focusFilter, go, lazy, Mark, place, volumes } from "./parts.js";
 import { ChangeDialog, Command, Said, tell } from "./changes.js";
 import { goOn, other } from "./elsewhere.js";
 import { forgetKey } from "./key.js";
@@ -11,7 +11,8 @@ import { Service, ServiceList } from "./services.js";
 import { Map_, Node, NodeList } from "./nodes.js";
 import { Logs } from "./logs.js";
 import { EventList } from "./events.js";
-import { FileList, Network, NetworkList, Stack, StackList } from "./stacks.js";
+
+const [FileList, Network, NetworkList, Stack, StackList] = ["FileList", "Network", "NetworkList", "Stack", "StackList"].map(lazy("./stacks.js"));
 
 const PAGES = {
   "": ["Overview", Overview, "o"],
@@ -21,6 +22,7 @@ const PAGES = {
   map: ["Map", Map_, "m"],
   logs: ["Logs", Logs, "l"],
   networks: ["Networks", NetworkList, "w", Network],
+  volumes: ["Volumes", volumes("VolumeList"), "v"],
   files: ["Secrets, configs", FileList, "c"],
   events: ["Events", EventList, "e"],
 };

@@ -71,7 +71,7 @@ function grouped(events, most) {
 
 function Event({ of: { event: of, name, text, is, times } }) {
   const noun = of.type === "container" ? "service" : of.type;
-  const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? "/nodes" : href(NOUNS[noun] ?? "services", noun === "node" ? of.id : name);
+  const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? `/volumes?filter=${encodeURIComponent(name)}` : href(NOUNS[noun] ?? "services", noun === "node" ? of.id : name);
   return html`<li><time>${clock(of.at)}</time><${State} is=${is}><span class="sr">${is === "bad" ? "Failure: " : ""}</span><//>
     <span><span class="quiet">${noun}</span> <a href=${at}>${name}</a>: ${text}${times > 1 && html` <span class="quiet">${times} times</span>`}</span></li>`;
 }

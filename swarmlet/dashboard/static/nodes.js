@@ -2,12 +2,11 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { all, named, standing, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, matches, Missing, Page, State, Table, useQuery, useUse } from "./parts.js";
+import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, isThere, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { demote, Do, promote, removeNode, setAvailability } from "./changes.js";
 import { problemOf, TaskTable } from "./services.js";
 
-const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
-const isThere = (task) => task.state === "running" || (!GONE.has(task.desired) && !GONE.has(task.state) && task.state !== "complete");
+const NodeVolumes = volumes("NodeVolumes");
 
 const manager = (row) => standing.value?.managers.find((each) => each.id === row.id);
 
@@ -77,7 +76,8 @@ export function Node({ name }) {
       ["Overlay networks", row.overlays],
       ["Changed", html`<${Ago} at=${row.since} />`],
     ]} />
-    <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${tasks} by="node" /></section>`;
+    <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${tasks} by="node" /></section>
+    <${NodeVolumes} node=${row} />`;
 }
 
 // ---- the map

@@ -78,6 +78,10 @@ export function bytes(amount) {
   return `${value >= 100 || power === 0 ? Math.round(value) : value.toPrecision(value >= 10 ? 3 : 2)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
 }
 
+const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
+/** Whether a task runs, or is about to. */
+export const isThere = (task) => task.state === "running" || (!GONE.has(task.desired) && !GONE.has(task.state) && task.state !== "complete");
+
 export const count = (number, one, many = `${one}s`) => `${number} ${number === 1 ? one : many}`;
 
 const natural = new Intl.Collator("en", { numeric: true });
@@ -113,8 +117,8 @@ export function useUse(of = "") {
 const USE_MS = 10_000;
 let lastUse = { at: 0 };
 
-export function Bar({ share, label }) {
-  const level = share > 0.9 ? "bad" : share > 0.75 ? "warn" : "";
+export function Bar({ share, label, progress }) {
+  const level = progress ? "" : share > 0.9 ? "bad" : share > 0.75 ? "warn" : "";
   return html`<span class="bar ${level}" aria-hidden="true"><i style=${{ width: `${Math.min(100, 100 * share)}%` }}></i></span>
     <span class="number">${label}</span>`;
 }
@@ -190,6 +194,17 @@ export const usersOf = (kind, row) =>
       service[kind].includes(row.name) ||
       (row.ingress && service.ports.some((port) => !port.host)),
   );
+
+/** The components of a module that is left out of the first load, by their names. */
+export function lazy(path) {
+  const loaded = signal(null);
+  const Failed = () => html`<p class="refused" role="alert">This could not be loaded. Reload the page.</p>`;
+  return (name) => (given) => {
+    if (loaded.value) return html`<${loaded.value[name] ?? Failed} ...${given} />`;
+    import(path).then((found) => (loaded.value = found), () => (loaded.value = {}));
+  };
+}
+export const volumes = lazy("./volumes.js");
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;

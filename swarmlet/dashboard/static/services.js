@@ -2,9 +2,11 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, matches, Missing, Page, State, Table, useQuery, useUse } from "./parts.js";
+import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
+
+const ServiceVolumes = volumes("ServiceVolumes");
 
 const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
 const FAILED = new Set(["failed", "rejected", "orphaned"]);
@@ -202,6 +204,7 @@ export function Service({ name }) {
       ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
+    <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>
       <${Lines} of=${row.id} tail=${50} small /></section>
     <details onToggle=${(event) => showSpec(event.target.open)}>

@@ -1,0 +1,97 @@
+// Local volumes: those of the swarm, of a service and of a node. One row for each copy, as `volume ls` has.
+
+import { html, signal } from "./vendor/preact.js";
+import { all, ask, nameOf } from "./state.js";
+import { Ago, Bar, byName, bytes, Filter, href, isThere, matches, Page, Services, State, Table, useQuery } from "./parts.js";
+
+function copies() {
+  const found = new Map();
+  const copy = (name, node, hostname) => {
+    const id = `${node}/${name}`;
+    if (!found.has(id)) found.set(id, { id, name, node, hostname, users: new Set() });
+    return found.get(id);
+  };
+  for (const node of all("node").values()) for (const name of node.volumes) copy(name, node.id, node.name).exists = true;
+  const claims = [...all("volume_claim").values()].filter((claim) => !claim.released);
+  for (const claim of claims) copy(claim.name, claim.node, claim.hostname).claim = claim;
+  for (const task of all("task").values()) {
+    const service = task.volumes && isThere(task) && all("service").get(task.service);
+    for (const name of service ? task.volumes : []) {
+      // A task without a node waits for the claimed one.
+      const nodes = task.node ? [task.node] : claims.filter((claim) => claim.name === name).map((claim) => claim.node);
+      for (const node of nodes) found.get(`${node}/${name}`)?.users.add(service);
+    }
+  }
+  return [...found.values()].sort((a, b) => byName(a, b) || a.hostname.localeCompare(b.hostname));
+}
+
+// ---- sizes: engines read every file for them, so they are measured on request only
+
+const sizes = signal({});
+
+function measure() {
+  sizes.value = { ...sizes.value, busy: true };
+  ask("/api/volume-sizes").then(
+    (found) => (sizes.value = { ...found, at: Date.now() / 1000 }),
+    (error) => (sizes.value = { errors: [error.message] }),
+  );
+}
+
+const Measure = () => html`<button onClick=${measure} disabled=${sizes.value.busy}>${sizes.value.busy ? "Asking the nodes…" : "Measure sizes"}</button>`;
+
+function size(row) {
+  const found = sizes.value.nodes?.[row.node]?.[row.name];
+  return typeof found === "number" ? bytes(found) : html`<span class="quiet">–</span>`;
+}
+
+// ---- tables
+
+function Claim({ row }) {
+  if (!row.claim) return html`<span class="quiet">none</span>`;
+  const node = all("node").get(row.node);
+  const trouble = !node ? "node removed" : node.state !== "ready" ? `node ${node.state}` : "";
+  const notes = [row.claim.replica > 1 && `replica ${row.claim.replica}`, trouble || (!row.exists && "not created yet")];
+  return html`<${State} is=${trouble ? "bad" : row.exists ? "ok" : "wait"}>${["pinned", ...notes].filter(Boolean).join(", ")}<//>`;
+}
+
+const STEPS = { stopping: "stopping its tasks", copying: "copying", verifying: "verifying the copy" };
+
+function move({ claim }) {
+  const { state, to, copied, size, error } = claim?.move ?? {};
+  if (state === "failed") return html`<p class="reason">The move to ${nameOf("node", to)} failed: ${error}</p>`;
+  return STEPS[state] && html`<p><${State} is="wait">Moving to ${nameOf("node", to)}: ${STEPS[state]}<//>${" "}
+    ${state === "copying" && size > 0 && html`<${Bar} progress share=${copied / size} label="${bytes(copied)} of ${bytes(size)}" />`}</p>`;
+}
+
+function VolumeTable({ rows, without, empty }) {
+  const { at, errors = [] } = sizes.value;
+  const columns = [
+    ["Volume", (row) => row.name],
+    ["Node", (row) => (all("node").has(row.node) ? html`<a href=${href("nodes", row.node)}>${row.hostname}</a>` : row.hostname)],
+    ["Used by", (row) => html`<${Services} rows=${[...row.users]} />`, "wide"],
+    ["Claim", (row) => html`<${Claim} row=${row} />`],
+    ["Size", size, "n"],
+  ];
+  return html`<${Table} label="Volumes" rows=${rows} empty=${empty} below=${move} columns=${columns.filter(([title]) => title !== without)} />
+    <div role="status">${errors.map((error) => html`<p class="reason">${error}</p>`)}</div>
+    ${at && html`<p class="quiet">Sizes were measured <${Ago} at=${at} />.</p>`}`;
+}
+
+const section = (rows, without) =>
+  rows.length > 0 && html`<section><div class="heading"><h2>Volumes</h2><${Measure} /></div><${VolumeTable} rows=${rows} without=${without} /></section>`;
+
+export const NodeVolumes = ({ node }) => section(copies().filter((row) => row.node === node.id), "Node");
+
+/** With the copies on other nodes: a task that starts there would get them. */
+export function ServiceVolumes({ service, tasks }) {
+  const names = new Set([...service.volumes, ...tasks.flatMap((task) => (isThere(task) && task.volumes) || [])]);
+  return names.size > 0 && section(copies().filter((row) => names.has(row.name)));
+}
+
+export function VolumeList() {
+  const [filter, setFilter] = useQuery("filter");
+  const rows = copies().filter((row) => matches(filter, row.name, row.hostname, ...[...row.users].map((user) => user.name)));
+  return html`<${Page} title="Volumes" about="Named local volumes. Those of one name on several nodes each have their own data." actions=${html`<${Measure} />`} />
+    <div class="tools"><${Filter} what="volumes" value=${filter} onInput=${setFilter} /></div>
+    <${VolumeTable} rows=${rows} empty=${filter ? "No volume matches." : "No node has a named local volume."} />`;
+}

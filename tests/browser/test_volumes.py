@@ -1,0 +1,66 @@
+"""The page of volumes, on hosts with engines."""
+
+import pytest
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import hosts
+from swarmlet.lab.cluster import Lab
+from tests.browser.conftest import visiting
+from tests.browser.test_pages import AXE, in_all_looks
+from tests.e2e.conftest import running_lab
+from tests.e2e.hostdaemons import restart_daemon
+from tests.engine.engine import EngineMissing, root_file_system
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400)]
+
+ROWS = "[...document.querySelectorAll('table[aria-label=Volumes] tbody')].map((row) => row.innerText)"
+
+
+@pytest.fixture
+def lab(tmp_path):
+    try:
+        hosts.require()
+        (tmp_path / "image.tar").write_bytes(root_file_system())
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
+        Lab.load(lab.directory).load_image(tmp_path / "image.tar", "db:1")
+        address = lab.status()["manager1"]["address"]
+        restart_daemon(lab, "manager1", "--dashboard-addr", f"{address}:8377")
+        lab.mend()
+        yield lab
+
+
+async def shows(page, *rows):
+    await page.until(
+        f"{ROWS}.map((text) => text.trim().split(/\\s+/).join(' ')).join('|') === {'|'.join(rows)!r}"
+    )
+
+
+async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
+    lab.lab("exec", "manager1", "--", "docker", "volume", "create", "spare")
+    lab.lab("exec", "worker1", "--", "docker", "volume", "create", "shop_data")
+    lab.until(lambda: len(lab.rows("volume", "ls")) == 2, "both volumes")
+    script = "busybox head -c 3145728 /dev/zero >/data/rows; exec busybox sleep 3600"
+    lab.create("db", "--pin-volumes", "--mount", "source=shop_data,target=/data", "db:1", "sh", "-c", script)
+
+    # The swarm signs the certificate itself.
+    await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
+    async with visiting(browser, lab) as page:
+        await page.click("shop_data", within="#main")
+        await shows(page, "shop_data worker1 db pinned \N{EN DASH}")
+        await page.click("Volumes", within="nav")
+        await page.click("Measure sizes")
+        await shows(page, "shop_data worker1 db pinned 3.0 MiB", "spare manager1 nobody none 0")
+        if AXE.exists():
+            await page.run(AXE.read_text() + ";0")
+            assert await in_all_looks(page, "volumes") == {}
+            await page.show_as(width=1400)
+        await page.click("worker1", within="table")
+        await page.sees(" free of ")
+        await shows(page, "shop_data db pinned 3.0 MiB")
+        await page.click("db", within="table[aria-label=Volumes]")
+        await shows(page, "shop_data worker1 db pinned 3.0 MiB")
+
+        lab.swarmlet("volume", "move", "shop_data", "manager1")
+        await shows(page, "shop_data manager1 db pinned \N{EN DASH}", "shop_data worker1 nobody none 3.0 MiB")
