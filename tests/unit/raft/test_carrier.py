@@ -175,7 +175,7 @@ async def test_a_snapshot_is_taken_up_in_steps_between_which_others_have_their_t
         assert len(set(turns)) == len(turns)
         kept = rig.files.snapshot_file.open()
         assert kept is not None and b"".join(kept.state()) == state
-        assert rig.names() == ["journal", "snapshot"]
+        assert rig.names() == ["journal", "snapshot", "watermark"]
 
 
 async def test_a_damaged_snapshot_changes_nothing_and_leaves_nothing(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ async def test_a_damaged_snapshot_changes_nothing_and_leaves_nothing(tmp_path: P
 
         assert (rig.core.refused, rig.core.installed, rig.failures) == (1, [], [])
         assert rig.machine.state == b"old"
-        assert rig.names() == ["journal"]
+        assert rig.names() == ["journal", "watermark"]
 
 
 async def test_a_state_that_the_machine_refuses_stops_the_manager_and_is_not_kept(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ async def test_a_state_that_the_machine_refuses_stops_the_manager_and_is_not_kep
 
         assert [str(error) for error in rig.failures] == ["not a state"]
         assert rig.core.installed == []
-        assert rig.names() == ["journal"]
+        assert rig.names() == ["journal", "watermark"]
 
 
 @pytest.mark.parametrize("call", ["write", "fsync"])
@@ -248,7 +248,7 @@ async def test_a_manager_that_stops_closes_no_file_that_a_thread_still_writes(
         rig.carrier.discard_leftovers()
 
         assert failures == []
-        assert rig.names() == ["journal"]
+        assert rig.names() == ["journal", "watermark"]
 
 
 async def test_one_that_another_overtakes_is_thrown_away(tmp_path: Path) -> None:
@@ -259,7 +259,7 @@ async def test_one_that_another_overtakes_is_thrown_away(tmp_path: Path) -> None
         await rig.carrier.close()
 
         assert rig.machine.state == b"second" * 50_000
-        assert rig.names() == ["journal", "snapshot"]
+        assert rig.names() == ["journal", "snapshot", "watermark"]
 
 
 async def test_a_snapshot_is_sent_to_its_end_although_a_newer_one_replaced_it(tmp_path: Path) -> None:
