@@ -16,15 +16,15 @@ from datetime import UTC, datetime
 import structlog
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.leaderlink import LeaderLink
 from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.manager_client import LeaderLink
 from swarmlet.api import pb
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL
-from swarmlet.ca.credentials import channel
 from swarmlet.ca.identity import Identity, new_key_and_csr
-from swarmlet.ca.peers import Dialer
 from swarmlet.ca.root import MANAGER_NAME, RootCA
 from swarmlet.node.eventloop import run
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL
+from swarmlet.transport.dialer import Dialer
+from swarmlet.transport.grpc_credentials import channel
 from tests.simulated import MemoryJournal, NoProxy, SimulatedRuntime
 
 CLUSTER = "scale"

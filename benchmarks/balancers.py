@@ -24,9 +24,9 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from threading import Thread
 
-from swarmlet.network.balancer.base import Balancer, VirtualService
 from swarmlet.network.balancer.ipvs import IpvsBalancer
 from swarmlet.network.balancer.nftables import NftablesBalancer
+from swarmlet.network.virtual_services import Balancer, VirtualService
 
 FULL_SYNC_SECONDS_MAX = 2.0
 CHANGE_SECONDS_MAX = 0.020

@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from swarmlet.network.kernel.namespaces import enter
+from swarmlet.network.netlink.namespaces import enter
 
 REQUEST_BYTES = 200
 CHUNK_BYTES = 1 << 18

@@ -21,7 +21,7 @@ from docker.types import RestartPolicy, ServiceMode
 from benchmarks.harness import Board, Report, any_engine, create, fresh_lab, remove, run, service_spec
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
-from swarmlet.runtime.docker_config import OWNER_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL
 
 COMMAND = ("sleep", "3600")
 LOOK_SECONDS = 0.02

@@ -26,7 +26,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.raft.engine import RaftSettings
+from swarmlet.raft.state import RaftSettings
 
 CALL_SECONDS_MAX = 12.0
 """More than a manager takes to say that it cannot."""

@@ -28,10 +28,10 @@ from rich.table import Table
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.ttrpc.blocking import CallFailed
 from swarmlet.lab import cluster, containers, example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
+from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.engine.engine import EngineMissing, start_engine
 
 Object = TypeVar("Object")

@@ -22,16 +22,16 @@ from benchmarks.member import Clock
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import RootCA
+from swarmlet.control.bootstrap import new_node, write_initial_cluster
 from swarmlet.control.control import Control
-from swarmlet.control.initial import new_node, write_initial_cluster
-from swarmlet.manager.dispatcher.spreading import moves
+from swarmlet.manager.dispatcher.session_balancer import moves
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.manager import Manager
-from swarmlet.node.statedir import StateDir
-from swarmlet.node.vault import Vault
+from swarmlet.node.state.directory import StateDir
+from swarmlet.node.state.keystore import Vault
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import bootstrap
+from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
 from swarmlet.store.watch import Change
 

@@ -20,16 +20,17 @@ import structlog
 
 from benchmarks.agents import CLUSTER, Credentials, node_names, now
 from swarmlet import __version__
-from swarmlet.agent import agent, leaderlink
+from swarmlet.agent import agent
+from swarmlet.agent import manager_client as leaderlink
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.framing import Frames, framed
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity, new_key_and_csr
-from swarmlet.ca.peers import Dialer
 from swarmlet.ca.root import MANAGER_NAME, RootCA
 from swarmlet.node.eventloop import run
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL
+from swarmlet.transport.dialer import Dialer
+from swarmlet.transport.framing import Frames, framed
 
 STARTS_PER_SECOND = 100
 TASK_SECONDS = 0.010

@@ -24,10 +24,10 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.node.eventloop import run
-from swarmlet.node.keys import ManagerKeys
+from swarmlet.node.state.keys import ManagerKeys
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode, bootstrap
+from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.store.store import Store
 from swarmlet.store.transaction import Transaction, Unit

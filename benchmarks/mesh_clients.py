@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmlet.lab.load import Load, Outcome
+from swarmlet.lab.loadgen import Load, Outcome
 
 NEW, KEPT = "new connections", "kept connections"
 ANSWER_SECONDS_MAX = 15.0

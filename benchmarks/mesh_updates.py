@@ -37,7 +37,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Outcome
+from swarmlet.lab.loadgen import Outcome
 
 FEWER = 3
 PUBLISHED, PRESERVING, TARGET = 8080, 8081, 80

@@ -26,13 +26,15 @@ from pyroute2 import IPVS, IPRoute, IPVSService
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
 from benchmarks import balancers, overlays
-from swarmlet.network.balancer import flows, ipvsnetlink
-from swarmlet.network.balancer.base import Balancer
 from swarmlet.network.balancer.ipvs import IpvsBalancer
 from swarmlet.network.balancer.nftables import NftablesBalancer
-from swarmlet.network.kernel import entries, links
-from swarmlet.network.kernel.overlay import Overlays
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import fdb as entries
+from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import links
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.overlay.overlays import Overlays
+from swarmlet.network.virtual_services import Balancer
 
 SERVICES, BACKENDS, CONTAINERS, FLOWS = 500, 10, 5000, 1000
 FULL_SYNC_SECONDS_MAX = 3.0

@@ -19,9 +19,9 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 
-from swarmlet.network.kernel import namespaces
-from swarmlet.network.kernel.overlay import Overlays
-from swarmlet.network.kernel.spec import OverlayPeer, OverlaySpec, Repairs
+from swarmlet.network.netlink import namespaces
+from swarmlet.network.overlay.overlays import Overlays
+from swarmlet.network.overlay_spec import OverlayPeer, OverlaySpec, Repairs
 
 FULL_SYNC_SECONDS_MAX = 2.0
 CHANGE_SECONDS_MAX = 0.020

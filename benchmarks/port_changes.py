@@ -29,7 +29,7 @@ from benchmarks.harness import Board, Report, create, fresh_lab, run, service_sp
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load, Outcome
+from swarmlet.lab.loadgen import Load, Outcome
 
 SERVICE = "ported"
 TARGET = 8000

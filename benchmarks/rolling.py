@@ -16,7 +16,7 @@ from benchmarks.harness import Board, Report, change, create, fresh_lab, run, se
 from swarmlet.api import pb
 from swarmlet.lab import example, processes
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load, Outcome
+from swarmlet.lab.loadgen import Load, Outcome
 
 REPLICAS = 6
 PARALLELISM = 2

@@ -31,7 +31,7 @@ from swarmlet.ca.root import RootCA
 from swarmlet.lab import example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load
+from swarmlet.lab.loadgen import Load
 
 MANAGERS = 3
 WORKERS = 5

@@ -26,8 +26,8 @@ from benchmarks.harness import CALL_SECONDS_MAX, Report, fresh_lab, run
 from benchmarks.peers.etcd import fresh_etcd
 from benchmarks.peers.swarm import fresh_swarm
 from swarmlet.api import pb
-from swarmlet.api.ttrpc import frames
-from swarmlet.api.ttrpc.blocking import CallFailed
+from swarmlet.transport.ttrpc import frames
+from swarmlet.transport.ttrpc.blocking import CallFailed
 
 Write = Callable[[str, bytes], Awaitable[None]]
 """A name never used before, and the data."""

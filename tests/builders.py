@@ -17,9 +17,9 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.ids import ID_LENGTH
-from swarmlet.store.pacer import Pacer, R
 from swarmlet.store.store import Store
 from swarmlet.store.tables import StoredObject, wrap
+from swarmlet.store.time_slicer import Pacer, R
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 GIB = 1 << 30

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 class Whole:
-    """Implements `raft.agreement.Restoring`: `take_up` is given all of it at the end."""
+    """Implements `raft.consensus.Restoring`: `take_up` is given all of it at the end."""
 
     def __init__(self, take_up: Callable[[bytes], None]) -> None:
         self._take_up = take_up

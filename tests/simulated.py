@@ -18,8 +18,8 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
-from swarmlet.runtime.life import raise_for_exit
-from swarmlet.runtime.process_execution import NEWS, Attachment
+from swarmlet.runtime.container_state import raise_for_exit
+from swarmlet.runtime.process.execution import NEWS, Attachment
 
 _KILLED_EXIT_CODE = 137
 _EPOCH = datetime.fromtimestamp(0, UTC)

@@ -22,7 +22,8 @@ from typing import Any
 import aiohttp
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts, processes, roots
+from swarmlet.lab import hosts, processes
+from swarmlet.lab import rootfs as roots
 
 ENGINE_SECONDS_MAX = 60.0
 CALL_SECONDS_MAX = 30.0

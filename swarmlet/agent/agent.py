@@ -15,22 +15,22 @@ from datetime import datetime
 import structlog
 
 from swarmlet import __version__
-from swarmlet.agent.callserver import CallServer
-from swarmlet.agent.examinations import Examinations
-from swarmlet.agent.journal import TableMemory, TaskJournal
+from swarmlet.agent.diagnostics import Examinations
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
 from swarmlet.agent.readiness import NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
+from swarmlet.agent.request_handler import CallServer
 from swarmlet.agent.stats import UsageMeter, usages
+from swarmlet.agent.task_store import TableMemory, TaskJournal
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.api.background import Background, cancel, first_of, to_the_end
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.grpcstreams import raise_if_cancelled
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, Usage
+from swarmlet.transport.grpc_streams import raise_if_cancelled
+from swarmlet.util.task_set import Background, cancel, first_of, to_the_end
 
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0

@@ -1,4 +1,6 @@
-"""The interface of the agent's connection to managers. `leaderlink` implements it, and tests do in memory."""
+"""The interface of the agent's connection to managers. `manager_client` implements it, and tests do in
+memory.
+"""
 
 from __future__ import annotations
 

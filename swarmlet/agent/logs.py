@@ -14,11 +14,11 @@ import structlog
 from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.runtime.base import LogRecord
+from swarmlet.util.task_set import cancel
 
 BATCH_LINES_MAX = 200
 BATCH_BYTES_MAX = 256 * 1024

@@ -11,9 +11,9 @@ import structlog
 
 from swarmlet.agent.link import ManagerLink
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.runtime.base import Runtime
+from swarmlet.util.task_set import cancel
 
 PATIENCE_SECONDS = 2.0
 """How long calls wait for an answer of the runtime; one that comes later is used by the next call."""

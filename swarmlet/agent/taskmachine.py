@@ -14,10 +14,10 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.background import first_of
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
+from swarmlet.util.task_set import first_of
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0

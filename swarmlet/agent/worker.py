@@ -15,16 +15,16 @@ from typing import Any
 
 import structlog
 
-from swarmlet.agent.journal import TaskJournal
 from swarmlet.agent.reporter import Reporter
+from swarmlet.agent.task_store import TaskJournal
 from swarmlet.agent.taskmachine import TaskMachine, insist
 from swarmlet.api import pb
-from swarmlet.api.background import Background, cancel
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
+from swarmlet.util.task_set import Background, cancel
 
 ASSIGNMENT_SECONDS = 2.0
 """How long `assigned` waits: managers may ask for a task before this node is told of it."""

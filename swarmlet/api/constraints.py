@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.words import word_of
 
 NODE_LABEL_PREFIX = "node.labels."
 ENGINE_LABEL_PREFIX = "engine.labels."

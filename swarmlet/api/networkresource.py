@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from swarmlet.api import networks, pb
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.taskstate import is_terminal
 

@@ -6,8 +6,8 @@ import ipaddress
 import re
 
 from swarmlet.api import pb
-from swarmlet.api.fields import LONG_SYNTAX, parse_fields, parse_pair
-from swarmlet.api.words import by_word
+from swarmlet.api.enum_names import by_word
+from swarmlet.util.fields import LONG_SYNTAX, parse_fields, parse_pair
 
 _PROTOCOLS = by_word(pb.PortProtocol)
 _PUBLISH_MODES = by_word(pb.PublishMode)

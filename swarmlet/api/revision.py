@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.publishing import serves
+from swarmlet.api.port_targets import serves
 
 
 class Revision:

@@ -2,7 +2,7 @@
 
 Called by the runtimes while they prepare a task, and by the managers for its hostname and
 for a new spec.
-The language is Go's (see `gotemplate`); the fields in which it is evaluated, its context
+The language is Go's (see `gotemplate.template`); the fields in which it is evaluated, its context
 and its functions are SwarmKit's (template/expand.go and context.go).
 """
 
@@ -12,8 +12,8 @@ from functools import lru_cache
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.gofunctions import Functions
-from swarmlet.api.gotemplate import Fields, Template, TemplateError
+from swarmlet.util.gotemplate.functions import Functions
+from swarmlet.util.gotemplate.template import Fields, Template, TemplateError
 
 FUNCTIONS: Functions = {"join": lambda mark, *texts: mark.join(texts)}
 """SwarmKit's, beside Go's own."""

@@ -23,8 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.files import replace_file
-from swarmlet.ca.atrest import KeyRing, SealBroken
+from swarmlet.ca.keyring import KeyRing, SealBroken
 from swarmlet.ca.root import (
     CLOCK_SKEW,
     join_certificates,
@@ -33,6 +32,7 @@ from swarmlet.ca.root import (
     role_from_name,
     split_certificates,
 )
+from swarmlet.util.files import replace_file
 
 # Key, leaf, intermediates and roots are in one file, so that one rename replaces them together: a
 # crash can never leave the key of one certificate beside another certificate.

@@ -1,6 +1,6 @@
 """The unlock key of a swarm: creates it, writes it as text, and reads that text.
 
-It only seals the keys of the managers' files (`atrest`). Kept in the cluster object; the operator
+It only seals the keys of the managers' files (`keyring`). Kept in the cluster object; the operator
 must enter it to start a locked manager.
 """
 
@@ -11,7 +11,7 @@ import binascii
 import random
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.ca.atrest import KEY_BYTES, KEY_ID_BYTES, SealingKey
+from swarmlet.ca.keyring import KEY_BYTES, KEY_ID_BYTES, SealingKey
 
 PREFIX = "SWMKEY-1-"
 INVALID_KEY = "swarm could not be unlocked: invalid key provided"

@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
-from swarmlet.api.localsocket import FAILURE_SUFFIX, RESTARTING_SECONDS_MAX, RESTARTING_SUFFIX
-from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
 from swarmlet.cli.errors import CliError, DaemonError, NotFound
+from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SECONDS_MAX, RESTARTING_SUFFIX
+from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import click
 
-from swarmlet.cli.command import FALSE_PREFIX, usage_line
-from swarmlet.cli.examples import EXAMPLES
+from swarmlet.cli.framework.command import FALSE_PREFIX, usage_line
+from swarmlet.cli.framework.examples import EXAMPLES
 from swarmlet.cli.root import cli
 
 

@@ -22,11 +22,11 @@ from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
 from swarmlet.cli.delegation import SHELLS, is_delegated
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.formatting import STREAMS
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import STREAMS
+from swarmlet.cli.output.terminal import escaped
 from swarmlet.cli.root import cli
-from swarmlet.cli.terminal import escaped
-from swarmlet.node.managercode import is_replaced
+from swarmlet.node.manager_loader import is_replaced
 
 _OF_THE_PROGRAM = ("lab",)
 """Nouns whose completion depends on the environment of the user's program."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 
-from swarmlet.cli.places import default_host
+from swarmlet.cli.paths import default_host
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
-    from swarmlet.api.ttrpc.blocking import StatusCode
+    from swarmlet.transport.ttrpc.blocking import StatusCode
 
 
 Item = TypeVar("Item")

@@ -62,7 +62,7 @@ def count_stacks(client: Client) -> Counter[str]:
 
 
 def availability_of(text: str) -> pb.NodeAvailability.ValueType:
-    from swarmlet.api.words import by_word
+    from swarmlet.api.enum_names import by_word
 
     found = by_word(pb.NodeAvailability).get(text.lower())
     if found is None:
@@ -72,7 +72,7 @@ def availability_of(text: str) -> pb.NodeAvailability.ValueType:
 
 def set_given(message: Message, given: Mapping[str, Any], fields: Mapping[str, str]) -> None:
     """Sets the fields whose flags were given; `fields` has their names by those of the flags."""
-    from swarmlet.api.words import words_of
+    from swarmlet.api.enum_names import words_of
 
     for flag, name in fields.items():
         value = given[flag]

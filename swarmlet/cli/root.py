@@ -4,37 +4,43 @@ from __future__ import annotations
 
 import click
 
-from swarmlet.cli.command import BoolFlag, Flag, Lazy, Root
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.offers import words
+from swarmlet.cli.framework.command import BoolFlag, Flag, Lazy, Root
+from swarmlet.cli.framework.completion import words
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.places import default_host
+from swarmlet.cli.paths import default_host
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 _NOUNS = {
-    "config": Lazy("swarmlet.cli.payload", "config", "Manage Swarm configs"),
-    "daemon": Lazy("swarmlet.cli.daemon", "daemon", "Run a node"),
-    "dashboard": Lazy("swarmlet.cli.dashboard", "dashboard", "Open the dashboard in a browser"),
-    "events": Lazy("swarmlet.cli.events", "events", "Get real time events from the swarm"),
-    "info": Lazy("swarmlet.cli.system", "info", "Display information about this daemon and its swarm"),
-    "inspect": Lazy("swarmlet.cli.toplevel", "inspect_any", "Return low-level information on objects"),
+    "config": Lazy("swarmlet.cli.commands.secret_config", "config", "Manage Swarm configs"),
+    "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),
+    "dashboard": Lazy("swarmlet.cli.commands.dashboard", "dashboard", "Open the dashboard in a browser"),
+    "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
+    "info": Lazy(
+        "swarmlet.cli.commands.system.group", "info", "Display information about this daemon and its swarm"
+    ),
+    "inspect": Lazy(
+        "swarmlet.cli.commands.toplevel", "inspect_any", "Return low-level information on objects"
+    ),
     "lab": Lazy("swarmlet.lab.cli", "lab", "Run a whole cluster on this machine"),
-    "manual": Lazy("swarmlet.cli.manual", "manual", "Write man pages and shell completions"),
-    "network": Lazy("swarmlet.cli.network", "network", "Manage networks"),
-    "node": Lazy("swarmlet.cli.node", "node", "Manage Swarm nodes"),
-    "secret": Lazy("swarmlet.cli.payload", "secret", "Manage Swarm secrets"),
-    "service": Lazy("swarmlet.cli.service", "service", "Manage Swarm services"),
-    "stack": Lazy("swarmlet.cli.stack", "stack", "Manage Swarm stacks"),
-    "swarm": Lazy("swarmlet.cli.swarm", "swarm", "Manage Swarm"),
-    "system": Lazy("swarmlet.cli.system", "system", "Manage this daemon"),
-    "volume": Lazy("swarmlet.cli.volume", "volume", "Manage the local volumes of all nodes"),
-    "version": Lazy("swarmlet.cli.toplevel", "version", "Show the version of this program and its daemon"),
+    "manual": Lazy("swarmlet.cli.commands.manpages", "manual", "Write man pages and shell completions"),
+    "network": Lazy("swarmlet.cli.commands.network.group", "network", "Manage networks"),
+    "node": Lazy("swarmlet.cli.commands.node", "node", "Manage Swarm nodes"),
+    "secret": Lazy("swarmlet.cli.commands.secret_config", "secret", "Manage Swarm secrets"),
+    "service": Lazy("swarmlet.cli.commands.service.group", "service", "Manage Swarm services"),
+    "stack": Lazy("swarmlet.cli.commands.stack.group", "stack", "Manage Swarm stacks"),
+    "swarm": Lazy("swarmlet.cli.commands.swarm.group", "swarm", "Manage Swarm"),
+    "system": Lazy("swarmlet.cli.commands.system.group", "system", "Manage this daemon"),
+    "volume": Lazy("swarmlet.cli.commands.volume.group", "volume", "Manage the local volumes of all nodes"),
+    "version": Lazy(
+        "swarmlet.cli.commands.toplevel", "version", "Show the version of this program and its daemon"
+    ),
     # What Docker's users type without a noun.
-    "attach": Lazy("swarmlet.cli.execution", "attach", hidden=True),
-    "exec": Lazy("swarmlet.cli.execution", "exec_command", hidden=True),
-    "logs": Lazy("swarmlet.cli.logs", "service_logs", hidden=True),
-    "restart": Lazy("swarmlet.cli.service_change", "restart", hidden=True),
-    "stats": Lazy("swarmlet.cli.stats", "stats", hidden=True),
+    "attach": Lazy("swarmlet.cli.commands.service.exec", "attach", hidden=True),
+    "exec": Lazy("swarmlet.cli.commands.service.exec", "exec_command", hidden=True),
+    "logs": Lazy("swarmlet.cli.commands.service.logs", "service_logs", hidden=True),
+    "restart": Lazy("swarmlet.cli.commands.service.change", "restart", hidden=True),
+    "stats": Lazy("swarmlet.cli.commands.service.stats", "stats", hidden=True),
 }
 
 

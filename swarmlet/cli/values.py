@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import re
 
-from swarmlet.api.fields import parse_fields as parse_fields
-from swarmlet.api.quantities import format_duration as format_duration
-from swarmlet.api.quantities import format_size as format_size
-from swarmlet.api.quantities import parse_bytes as parse_bytes
-from swarmlet.api.quantities import parse_cpus as parse_cpus
-from swarmlet.api.quantities import parse_duration as parse_duration
-from swarmlet.api.quantities import parse_moment as parse_moment
+from swarmlet.util.fields import parse_fields as parse_fields
+from swarmlet.util.quantities import format_duration as format_duration
+from swarmlet.util.quantities import format_size as format_size
+from swarmlet.util.quantities import parse_bytes as parse_bytes
+from swarmlet.util.quantities import parse_cpus as parse_cpus
+from swarmlet.util.quantities import parse_duration as parse_duration
+from swarmlet.util.quantities import parse_moment as parse_moment
 
 WHOLE = "a whole number, 0 or more"
 DURATION = "a duration such as 10s, 1m30s or 500ms"

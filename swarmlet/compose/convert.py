@@ -16,12 +16,12 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import from_docker
+from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.compose.document import ComposeError, KeyPath, dotted
 from swarmlet.compose.project import Project, read_bytes
 from swarmlet.compose.schema import NETWORK
 from swarmlet.compose.service import DEFAULT_NETWORK, ServiceConverter, ends_by_itself
+from swarmlet.compose.yaml_loader import ComposeError, KeyPath, dotted
 from swarmlet.registry.reference import is_image_reference
 
 M = TypeVar("M", bound=Message)

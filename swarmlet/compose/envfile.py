@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
-from swarmlet.compose.document import ComposeError
-from swarmlet.compose.findings import Findings
+from swarmlet.compose.diagnostics import Findings
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
 from swarmlet.compose.limits import located
+from swarmlet.compose.yaml_loader import ComposeError
 
 _DOTENV_ENTRY = re.compile(
     r"""(?:export[ \t]++(?=\w))?(?P<name>[\w.\[\]-]++)[^\S\n]*+(?:(?P<equals>[=:])(?P<gap>[^\S\n]*+)

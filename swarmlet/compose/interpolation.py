@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from swarmlet.compose.document import BROKEN, Document, KeyPath, dotted
-from swarmlet.compose.findings import Findings
+from swarmlet.compose.diagnostics import Findings
 from swarmlet.compose.limits import Budget, located
+from swarmlet.compose.yaml_loader import BROKEN, Document, KeyPath, dotted
 
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _OPERATOR = re.compile(r":?[-?+]")

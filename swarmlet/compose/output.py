@@ -6,8 +6,8 @@ from typing import Any
 
 import yaml
 
-from swarmlet.compose.document import plain_value
 from swarmlet.compose.project import Project
+from swarmlet.compose.yaml_loader import plain_value
 
 
 class _Dumper(yaml.SafeDumper):

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.textfile import decode
-from swarmlet.compose.document import ComposeError, Document, KeyPath, parse
+from swarmlet.compose.diagnostics import Findings, ignored_options
 from swarmlet.compose.envfile import add_dotenv, variables_in
-from swarmlet.compose.findings import Findings, ignored_options
+from swarmlet.compose.field_types import Place
 from swarmlet.compose.interpolation import Variables, interpolate
-from swarmlet.compose.kinds import Place
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
 from swarmlet.compose.schema import DEPRECATED, FILE, SERVICE
+from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse
+from swarmlet.util.textfile import decode
 
 ReadFile = Callable[[Path], bytes]
 ANOTHER_DOCUMENT = "another document begins here, which is not read"

@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from swarmlet.compose.document import BROKEN
-from swarmlet.compose.kinds import (
+from swarmlet.compose.field_types import (
     Count,
     Decimal,
     Duration,
@@ -54,6 +53,7 @@ from swarmlet.compose.syntax import (
     Ulimits,
     split_volume,
 )
+from swarmlet.compose.yaml_loader import BROKEN
 
 EXTENSION = "x-swarmlet"
 DEPRECATED = {

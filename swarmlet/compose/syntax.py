@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.ports import parse_port
-from swarmlet.api.words import word_of
-from swarmlet.compose.kinds import (
+from swarmlet.compose.field_types import (
     Count,
     Flag,
     Items,

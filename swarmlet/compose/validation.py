@@ -11,12 +11,12 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.document import KeyPath
 from swarmlet.compose.project import Project
 from swarmlet.compose.service import DEFAULT_NETWORK
-from swarmlet.control.network_spec import fill_network_defaults, validate_network_spec
-from swarmlet.control.payload_spec import validate_payload_spec
-from swarmlet.control.service_spec import fill_defaults, validate_service_spec
+from swarmlet.compose.yaml_loader import KeyPath
+from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
+from swarmlet.control.validation.secret_config_spec import validate_payload_spec
+from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 
 
 def validate(project: Project, stack: Stack) -> None:

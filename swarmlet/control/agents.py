@@ -8,9 +8,9 @@ from contextlib import aclosing
 from typing import Protocol, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
 from swarmlet.store.tables import Tables
+from swarmlet.util.task_set import cancel
 
 ANSWERS_WAITING_MAX = 64
 ANSWER_SECONDS_MAX = 600.0

@@ -16,13 +16,13 @@ from swarmlet.api.errors import AlreadyExists, InvalidArgument, PermissionDenied
 from swarmlet.api.features import require_level
 from swarmlet.api.ids import id_from
 from swarmlet.ca import rotation, tokens
-from swarmlet.ca.authorize import Peer
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
-from swarmlet.control.clusters import the_cluster
-from swarmlet.control.initial import inherit_labels, new_node
-from swarmlet.control.leading import not_leader
-from swarmlet.raft.agreement import Agreement
+from swarmlet.control.bootstrap import inherit_labels, new_node
+from swarmlet.control.leader_only import not_leader
+from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.raft.consensus import Agreement
 from swarmlet.store.store import Store, Transaction
+from swarmlet.transport.authorization import Peer
 
 
 @dataclass(eq=False, repr=False)

@@ -1,8 +1,8 @@
 """Control: every operation on the cluster, on the manager that carries it out.
 
-Created once per manager; served to other managers directly, and to users through `forward.ForwardingControl`.
-Reads answer from this manager's state; writes raise NotLeader if it does not lead. No gRPC here, so that
-simulations call the same code.
+Created once per manager; served to other managers directly, and to users through
+`forwarding.ForwardingControl`. Reads answer from this manager's state; writes raise NotLeader if it does not
+lead. No gRPC here, so that simulations call the same code.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, UnknownOutcome
-from swarmlet.control import volume_calls, volume_moves
-from swarmlet.control.access import AccessTokens
 from swarmlet.control.agents import AgentCaller, ask_each
-from swarmlet.control.clusters import Clusters
-from swarmlet.control.diagnosis import ReportSource, diagnose
+from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
 from swarmlet.control.events import EventLog
 from swarmlet.control.executions import execute, service_stats
 from swarmlet.control.interface import R
-from swarmlet.control.leading import while_leading
+from swarmlet.control.leader_only import while_leading
 from swarmlet.control.logs import LogSource, read_logs
-from swarmlet.control.networks import Networks
-from swarmlet.control.nodes import Nodes
-from swarmlet.control.payloads import Payloads
-from swarmlet.control.services import Services
-from swarmlet.control.tasks import Tasks
-from swarmlet.control.volumes import Volumes
+from swarmlet.control.resources import volume_calls, volume_moves
+from swarmlet.control.resources.access import AccessTokens
+from swarmlet.control.resources.clusters import Clusters
+from swarmlet.control.resources.networks import Networks
+from swarmlet.control.resources.nodes import Nodes
+from swarmlet.control.resources.secrets_configs import Payloads
+from swarmlet.control.resources.services import Services
+from swarmlet.control.resources.tasks import Tasks
+from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.watch import Watches
 
 

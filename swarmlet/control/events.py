@@ -16,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.eventwords import FILTERS, events_of, is_event, is_wanted, without_data
+from swarmlet.control.event_mapping import FILTERS, events_of, is_event, is_wanted, without_data
 from swarmlet.control.filters import Wanted, read_filters
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change

@@ -14,8 +14,8 @@ from swarmlet.api.errors import (
     Unavailable,
 )
 from swarmlet.control.agents import AgentCaller, ask_all
-from swarmlet.control.privileges import check_privileges
 from swarmlet.control.references import find_named, find_service_or_tasks, find_slot, find_task
+from swarmlet.control.validation.privileges import check_privileges
 from swarmlet.store.tables import Tables
 
 _STARTED = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)

@@ -18,11 +18,11 @@ import grpc.aio
 import structlog
 
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome, from_code
-from swarmlet.api.grpcstreams import End, raise_if_cancelled, sending
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA
 from swarmlet.control.interface import OPERATIONS, CallOptions, ControlInterface, Q, R, Stream, Unary
-from swarmlet.control.majority import MajorityLost, MajorityLostMeanwhile
+from swarmlet.control.quorum_errors import MajorityLost, MajorityLostMeanwhile
+from swarmlet.transport.grpc_streams import End, raise_if_cancelled, sending
 
 log = structlog.get_logger(__name__)
 

@@ -128,8 +128,8 @@ class ControlInterface:
     """Every method raises a SwarmletError whose text is meant for the user.
 
     All users of a daemon's local socket may call them there; of the nodes, only managers may call those
-    of another manager. Calls wait for a leader for up to `forward.DEADLINE_SECONDS`. A daemon that is
-    not a manager refuses them with a text from `absent`.
+    of another manager. Calls wait for a leader for up to `forwarding.DEADLINE_SECONDS`. A daemon that is
+    not a manager refuses them with a text from `not_manager`.
     """
 
     get_cluster = _read(pb.GetClusterRequest, pb.GetClusterResponse)

@@ -7,9 +7,9 @@ words.
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.api.words import word_of
 from swarmlet.store.tables import StoredObject, T, Table, Tables
 
 SELF = "self"

@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.part import Part
+from swarmlet.control.base import Part
 from swarmlet.store.tables import StoredObject, Tables, kind_of
 from swarmlet.store.watch import WatchOverflow
 

@@ -17,15 +17,15 @@ import structlog
 from aiohttp import web
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.words import by_word
-from swarmlet.control.access import require_operator
-from swarmlet.control.doors import Node, ask, pin_image
+from swarmlet.control.frontend import Node, ask, pin_image
 from swarmlet.control.interface import ControlInterface
+from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard import stacks
-from swarmlet.dashboard.asked import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.dependencies import until_ended
+from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
 

@@ -9,16 +9,17 @@ import structlog
 from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.doors import Node
-from swarmlet.dashboard import actions, cookies, details, shell, stacks, tab
-from swarmlet.dashboard.asked import BODY_BYTES_MAX, PARTS, Parts, body_of, text_in
+from swarmlet.control.frontend import Node
+from swarmlet.dashboard import actions, cookies, details, shell, stacks
+from swarmlet.dashboard import websocket as tab
 from swarmlet.dashboard.assets import Asset, Assets
-from swarmlet.dashboard.doorkeeper import Doorkeeper
-from swarmlet.dashboard.elsewhere import other_pages
+from swarmlet.dashboard.auth import Doorkeeper
+from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.feed import Feed
-from swarmlet.dashboard.guards import POLICY, SHELL_POLICY, Handler, guard, sign
-from swarmlet.dashboard.passes import PASS_LENGTH_MAX
-from swarmlet.dashboard.use import Uses
+from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
+from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, Handler, guard, sign
+from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, Parts, body_of, text_in
+from swarmlet.dashboard.usage import Uses
 
 _FOR_GOOD: Final = "public, max-age=31536000, immutable"
 

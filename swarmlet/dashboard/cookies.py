@@ -16,7 +16,7 @@ from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.dashboard.doorkeeper import SESSION_SECONDS
+from swarmlet.dashboard.auth import SESSION_SECONDS
 
 KEY_HEADER: Final = "Swarmlet-Key"
 _KEY_PARAMETER: Final = "key"

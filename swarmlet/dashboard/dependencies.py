@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Final, Self
 
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
@@ -19,6 +18,7 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.dashboard.problems import health_of
 from swarmlet.dashboard.rows import service_row, task_row
 from swarmlet.manager.orchestrator.tasks import takes_tasks
+from swarmlet.util.task_set import cancel
 
 WAIT_SECONDS_MAX: Final = 120.0
 ENDING_SECONDS_MAX: Final = 30.0

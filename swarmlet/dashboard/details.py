@@ -11,16 +11,16 @@ from typing import Any, Final
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.docker_json import to_docker
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
-from swarmlet.api.words import word_of
-from swarmlet.control.doors import ask, followed_logs
+from swarmlet.control.frontend import ask, followed_logs
 from swarmlet.control.interface import CallOptions
-from swarmlet.dashboard.asked import PARTS, access_of, control_of
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
-from swarmlet.dashboard.elsewhere import other_pages
+from swarmlet.dashboard.failover import other_pages
+from swarmlet.dashboard.request_context import PARTS, access_of, control_of
 from swarmlet.dashboard.rows import ROWS
-from swarmlet.dashboard.tab import logs_request
+from swarmlet.dashboard.websocket import logs_request
 
 _HIDDEN: Final = "(shown to operators)"
 _SMALL_BYTES_MAX: Final = 16 * 1024

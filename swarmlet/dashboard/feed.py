@@ -20,11 +20,11 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.doors import Node
+from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions
-from swarmlet.dashboard.picture import Picture
 from swarmlet.dashboard.rows import ROWS, Row
-from swarmlet.dashboard.wanted import WhileWanted
+from swarmlet.dashboard.shared_poller import WhileWanted
+from swarmlet.dashboard.view_model import Picture
 
 FRAMES_KEPT: Final = 200
 COMBINED_SECONDS: Final = 0.02

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from swarmlet.control.majority import NO_LEADER
+from swarmlet.control.quorum_errors import NO_LEADER
 from swarmlet.dashboard.rows import Row
 
 CRITICAL, WARNING = "critical", "warning"

@@ -11,10 +11,10 @@ from typing import Any, Final
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.volumes import volume_names
-from swarmlet.api.words import word_of
 from swarmlet.store.volumes import ignores_claims
 
 Row = dict[str, Any]

@@ -18,16 +18,16 @@ import structlog
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import join_address, split_address
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.ca.root import split_certificates
+from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from swarmlet.control.doors import Node
-    from swarmlet.dashboard.doorkeeper import Doorkeeper
+    from swarmlet.control.frontend import Node
+    from swarmlet.dashboard.auth import Doorkeeper
 
 NOWHERE: Final = "none"
 """Used instead of an address: no dashboard."""
@@ -117,7 +117,7 @@ class Dashboard:
             elif self._certificate is not None and self._certificate.is_provisional:
                 await self._certify()
         assert self._doorkeeper is not None
-        from swarmlet.dashboard.doorkeeper import LINK_SECONDS
+        from swarmlet.dashboard.auth import LINK_SECONDS
 
         access = pb.AccessToken(name=request.name or "local user", role=request.role, shell=request.shell)
         host, port = self._bound
@@ -197,7 +197,7 @@ def _make_runner(
 
     from swarmlet.dashboard.application import make_application
     from swarmlet.dashboard.assets import Assets
-    from swarmlet.dashboard.doorkeeper import Doorkeeper
+    from swarmlet.dashboard.auth import Doorkeeper
 
     doorkeeper = Doorkeeper(node, shared_key)
     application = make_application(node, doorkeeper, Assets(), names)

@@ -12,14 +12,14 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import convert
-from swarmlet.compose.describe import describe
+from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
-from swarmlet.control.access import require_operator
-from swarmlet.control.doors import Node, ask, pin_image
+from swarmlet.control.frontend import Node, ask, pin_image
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.dashboard.asked import PARTS, access_of, body_of, control_of, text_in
+from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
-from swarmlet.dashboard.difference import difference
+from swarmlet.dashboard.diff import difference
+from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.worker import Worker
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import plan_edit

@@ -8,7 +8,6 @@ import structlog
 from aiohttp import web
 
 from swarmlet import __version__
-from swarmlet.api.background import Background
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.engineapi import (
     containers,
@@ -17,22 +16,23 @@ from swarmlet.engineapi import (
     logs,
     networks,
     nodes,
-    payloads,
     services,
     swarm,
     system,
     tasks,
     volumes,
 )
-from swarmlet.engineapi.answers import Over, refusal
-from swarmlet.engineapi.asked import BODY_BYTES_MAX
+from swarmlet.engineapi import secrets_configs as payloads
 from swarmlet.engineapi.engine import ENGINES, close_engines
 from swarmlet.engineapi.node import NODE, Node, node_of
-from swarmlet.engineapi.passing import ask_engine
+from swarmlet.engineapi.params import BODY_BYTES_MAX
+from swarmlet.engineapi.proxy import ask_engine
+from swarmlet.engineapi.responses import Over, refusal
 from swarmlet.engineapi.services import UNCHANGED
 from swarmlet.engineapi.tasks import DISPLAYS, Displays
 from swarmlet.engineapi.versions import NEWEST, PREFIX, version_of
-from swarmlet.runtime.docker_connection import EngineRefused, written
+from swarmlet.runtime.docker.api.connection import EngineRefused, written
+from swarmlet.util.task_set import Background
 
 INTERNAL_ERROR = "internal error; see the daemon's log"
 _STATUSES = {

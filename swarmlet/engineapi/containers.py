@@ -16,16 +16,22 @@ from aiohttp import web
 from swarmlet.api import networks
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmlet.control.interface import ControlInterface
-from swarmlet.engineapi.answers import answer
-from swarmlet.engineapi.asked import filters_of, is_true, json_of
 from swarmlet.engineapi.engine import Engine, engine_of
+from swarmlet.engineapi.local_networks import (
+    SWARM_ID,
+    find_local,
+    find_twin,
+    for_the_engine,
+    with_the_swarms_ids,
+)
 from swarmlet.engineapi.networks import twin_to_join
 from swarmlet.engineapi.node import control_of
-from swarmlet.engineapi.passing import pass_on
-from swarmlet.engineapi.twins import SWARM_ID, find_local, find_twin, for_the_engine, with_the_swarms_ids
+from swarmlet.engineapi.params import filters_of, is_true, json_of
+from swarmlet.engineapi.proxy import pass_on
+from swarmlet.engineapi.responses import answer
 from swarmlet.engineapi.versions import version_of
-from swarmlet.runtime.docker_config import TASK_ID_LABEL
-from swarmlet.runtime.docker_connection import EngineRefused
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.config import TASK_ID_LABEL
 
 _OF_EVERY_ENGINE: Final = {"", "default", *networks.PREDEFINED}
 _EACH_NETWORK_SINCE: Final = (1, 44)

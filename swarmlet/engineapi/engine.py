@@ -15,11 +15,10 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import SwarmletError
 from swarmlet.engineapi.node import node_of
 from swarmlet.engineapi.versions import NEWEST, bare_path
-from swarmlet.runtime.docker_connection import (
+from swarmlet.runtime.docker.api.connection import (
     Connection,
     EngineRefused,
     SpokenVersions,
@@ -29,6 +28,7 @@ from swarmlet.runtime.docker_connection import (
     unavailable,
     written,
 )
+from swarmlet.util.task_set import cancel
 
 ANSWER_SECONDS_MAX: Final = 30.0
 """The timeout for requests that are only part of an answer."""

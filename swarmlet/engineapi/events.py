@@ -14,15 +14,15 @@ import aiohttp
 from aiohttp import web
 
 from swarmlet.api import networks, pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
-from swarmlet.control.eventwords import FILTERS
-from swarmlet.engineapi.asked import filters_of, moment_ns
+from swarmlet.control.event_mapping import FILTERS
 from swarmlet.engineapi.engine import Engine, engine_or_none
+from swarmlet.engineapi.local_networks import for_the_engine, twins_ids
 from swarmlet.engineapi.node import control_of, node_of
-from swarmlet.engineapi.twins import for_the_engine, twins_ids
+from swarmlet.engineapi.params import filters_of, moment_ns
 from swarmlet.engineapi.versions import version_of
-from swarmlet.runtime.docker_connection import documents
+from swarmlet.runtime.docker.api.connection import documents
+from swarmlet.util.task_set import cancel
 
 SETTLED_NS: Final = 1_000_000_000
 """Events older than this have arrived from the engine and from the swarm, and can be sorted by time."""

@@ -7,8 +7,8 @@ import asyncio
 from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.engineapi.answers import answer, refusal
 from swarmlet.engineapi.node import node_of
+from swarmlet.engineapi.responses import answer, refusal
 from swarmlet.engineapi.versions import version_of
 from swarmlet.registry import credentials
 from swarmlet.registry.reference import ImageReference

@@ -12,9 +12,9 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
-from swarmlet.control.doors import followed_logs
-from swarmlet.engineapi.asked import flag, moment_ns
+from swarmlet.control.frontend import followed_logs
 from swarmlet.engineapi.node import control_of
+from swarmlet.engineapi.params import flag, moment_ns
 from swarmlet.engineapi.versions import version_of
 
 RAW = "application/vnd.docker.raw-stream"

@@ -21,13 +21,8 @@ from swarmlet.api.errors import (
 from swarmlet.api.networkresource import network_resource, network_services, read_resource
 from swarmlet.control.filters import has_prefix
 from swarmlet.control.interface import ControlInterface
-from swarmlet.engineapi.answers import answer, done
-from swarmlet.engineapi.asked import PruneConditions, filters_of, is_true, json_of
 from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_none
-from swarmlet.engineapi.leaving import networks_in_use, wait_for_former_tasks, wait_for_report
-from swarmlet.engineapi.node import control_of, node_of
-from swarmlet.engineapi.passing import pass_on
-from swarmlet.engineapi.twins import (
+from swarmlet.engineapi.local_networks import (
     as_the_swarms,
     await_twin,
     containers_on,
@@ -35,6 +30,11 @@ from swarmlet.engineapi.twins import (
     find_twin_by_prefix,
     stands_for,
 )
+from swarmlet.engineapi.network_usage import networks_in_use, wait_for_former_tasks, wait_for_report
+from swarmlet.engineapi.node import control_of, node_of
+from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json_of
+from swarmlet.engineapi.proxy import pass_on
+from swarmlet.engineapi.responses import answer, done
 from swarmlet.engineapi.versions import version_of
 
 _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)

@@ -8,7 +8,7 @@ from typing import Protocol
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.control import doors
+from swarmlet.control import frontend as doors
 from swarmlet.control.interface import ControlInterface
 
 

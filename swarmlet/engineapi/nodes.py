@@ -7,11 +7,11 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet.api import networks, pb
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.engineapi.answers import answer, done, listing
-from swarmlet.engineapi.asked import filters_of, flag, json_of, object_version
 from swarmlet.engineapi.node import control_of
+from swarmlet.engineapi.params import filters_of, flag, json_of, object_version
+from swarmlet.engineapi.responses import answer, done, listing
 
 
 async def list_nodes(request: web.Request) -> web.Response:

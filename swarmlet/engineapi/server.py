@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from swarmlet.api.background import cancel
+from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
     from aiohttp import web

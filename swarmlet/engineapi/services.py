@@ -8,14 +8,14 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
-from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.doors import pin_image
-from swarmlet.engineapi.answers import adapt_task_spec, answer, done, listing
-from swarmlet.engineapi.asked import filters_of, message_of, object_version, strict_flag
+from swarmlet.control.frontend import pin_image
 from swarmlet.engineapi.images import pins_itself, registry_auth
 from swarmlet.engineapi.node import control_of, node_of
-from swarmlet.engineapi.unsaid import keep_unsaid
+from swarmlet.engineapi.params import filters_of, message_of, object_version, strict_flag
+from swarmlet.engineapi.preserve_fields import keep_unsaid
+from swarmlet.engineapi.responses import adapt_task_spec, answer, done, listing
 from swarmlet.engineapi.versions import version_of
 
 _AUTH_SOURCES = ("", "spec", "previous-spec")

@@ -7,13 +7,13 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import DEFAULT_PORT, host_of
 from swarmlet.api.defaults import CLUSTER_NAME
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.engineapi.answers import answer, done
-from swarmlet.engineapi.asked import flag, json_of, object_version, strict_flag
 from swarmlet.engineapi.node import control_of, node_of
+from swarmlet.engineapi.params import flag, json_of, object_version, strict_flag
+from swarmlet.engineapi.responses import answer, done
+from swarmlet.transport.addresses import DEFAULT_PORT, host_of
 
 
 async def inspect(request: web.Request) -> web.Response:
@@ -84,7 +84,7 @@ async def init(request: web.Request) -> web.Response:
     node = node_of(request)
     if asked.force_new_cluster:
         # Only managers load it.
-        from swarmlet.control.clusters import validate_cluster_changes, validate_cluster_spec
+        from swarmlet.control.resources.clusters import validate_cluster_changes, validate_cluster_spec
 
         # Before the other managers lose their votes.
         validate_cluster_spec(spec)

@@ -8,16 +8,16 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.docker_json import to_docker
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.words import word_of
 from swarmlet.control.interface import CallOptions
-from swarmlet.engineapi.answers import answer, for_docker
 from swarmlet.engineapi.engine import engine_or_none, newest
 from swarmlet.engineapi.node import Node, node_of
+from swarmlet.engineapi.responses import answer, for_docker
 from swarmlet.engineapi.versions import OLDEST, version_of
-from swarmlet.runtime.docker_connection import written
-from swarmlet.runtime.process_usage import machine_memory_bytes
+from swarmlet.runtime.docker.api.connection import written
+from swarmlet.runtime.process.usage import machine_memory_bytes
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 """As Go names them."""

@@ -19,11 +19,11 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
-from swarmlet.api.dockerjson import to_docker
+from swarmlet.api.docker_json import to_docker
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.engineapi.answers import adapt_task_spec, answer, listing
-from swarmlet.engineapi.asked import filters_of
 from swarmlet.engineapi.node import control_of, node_of
+from swarmlet.engineapi.params import filters_of
+from swarmlet.engineapi.responses import adapt_task_spec, answer, listing
 
 _FILTER: Final = "_up-to-date"
 """Only the progress display uses this filter."""

@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.runtime.docker_connection import Version, written
+from swarmlet.runtime.docker.api.connection import Version, written
 
 NEWEST: Final[Version] = (1, 52)
 """The first version with every setting of services, including the swap limit."""

@@ -10,12 +10,12 @@ from urllib.parse import urlencode
 from aiohttp import web
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from swarmlet.engineapi.answers import answer
-from swarmlet.engineapi.asked import PruneConditions, filters_of, is_true
 from swarmlet.engineapi.engine import Engine, engine_of
-from swarmlet.engineapi.passing import pass_on
+from swarmlet.engineapi.params import PruneConditions, filters_of, is_true
+from swarmlet.engineapi.proxy import pass_on
+from swarmlet.engineapi.responses import answer
 from swarmlet.engineapi.versions import version_of
-from swarmlet.runtime.docker_connection import EngineRefused
+from swarmlet.runtime.docker.api.connection import EngineRefused
 
 _ONLY_ANONYMOUS_SINCE: Final = (1, 42)
 _ANONYMOUS = re.compile(r"[0-9a-f]{64}")

@@ -21,8 +21,8 @@ from typing import Any
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.install import host
 from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
-from swarmlet.runtime.docker_connection import EngineUnusable
-from swarmlet.runtime.docker_support import examine
+from swarmlet.runtime.docker.api.connection import EngineUnusable
+from swarmlet.runtime.docker.support import examine
 from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path
 
 ENGINE_SETTINGS = Path("/etc/docker/daemon.json")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.node.sockets import NOWHERE, docker_socket_of, task_socket_beside
+from swarmlet.node.sockets.local import NOWHERE, docker_socket_of, task_socket_beside
 
 PROGRAM: Final = Path("/usr/local/bin/swarmlet")
 SETTINGS: Final = Path("/etc/default/swarmlet")

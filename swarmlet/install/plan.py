@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.files import replace_file
-from swarmlet.api.localsocket import failure_beside
 from swarmlet.install import checks
 from swarmlet.install.host import (
     DOCKER_SOCKET,
@@ -34,7 +32,9 @@ from swarmlet.install.host import (
     run,
 )
 from swarmlet.install.services import InitScripts, Systemd, service_manager
-from swarmlet.node.sockets import task_socket_beside
+from swarmlet.node.sockets.local import task_socket_beside
+from swarmlet.transport.local_socket import failure_beside
+from swarmlet.util.files import replace_file
 
 SHARE: Final = Path("/usr/local/share")
 _MODULES: Final = Path("/etc/modules-load.d/swarmlet.conf")

@@ -17,9 +17,9 @@ import grpc.aio
 
 from swarmlet.api import pb
 from swarmlet.api.errors import from_code
-from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.api.wire import STALE_METADATA
+from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed
 
 CALLS_MAX = 64
 """Of one client at a time; more wait."""

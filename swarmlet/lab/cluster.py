@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -29,16 +29,19 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.api.files import make_directory
-from swarmlet.api.words import word_of
-from swarmlet.lab import containers, cuts, example, ground, hostroot, images, processes, roots
+from swarmlet.lab import backends as ground
+from swarmlet.lab import containers, example, hostroot, images, processes
 from swarmlet.lab import layout as layouts
+from swarmlet.lab import partitions as cuts
+from swarmlet.lab import rootfs as roots
+from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, told
-from swarmlet.lab.ground import SeparateHosts, SharedMachine
 from swarmlet.lab.layout import Layout, NodeLayout
-from swarmlet.runtime import memory_notes
+from swarmlet.runtime import tmpfs_owner as memory_notes
 from swarmlet.runtime.engine_address import engine_url
 from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.util.files import make_directory
+from swarmlet.util.task_set import cancel
 
 T = TypeVar("T")
 

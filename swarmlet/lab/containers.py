@@ -46,7 +46,7 @@ def has_image(name: str) -> bool:
 
 
 def pull(image: str) -> None:
-    from swarmlet.runtime.docker_client import pull_image
+    from swarmlet.runtime.docker.api.client import pull_image
 
     with engines.client(engine_url()) as api:
         pull_image(api, image, {})
@@ -65,7 +65,7 @@ def addresses(node_id: str) -> list[str]:
 
 def _owned(node_id: str, *states: str) -> list[dict[str, Any]]:
     """The node's containers: all, or those in one of the `states`."""
-    from swarmlet.runtime.docker_config import OWNER_LABEL
+    from swarmlet.runtime.docker.config import OWNER_LABEL
 
     with engines.client(engine_url()) as api:
         found = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
@@ -79,7 +79,7 @@ def _each(node_id: str, action: Callable[[APIClient, str], object], *states: str
 
 def _try(action: Callable[[APIClient, str], object], name: str) -> bool:
     """False if the object is gone, or in a state that does not allow the action."""
-    from swarmlet.runtime.docker_connection import EngineRefused
+    from swarmlet.runtime.docker.api.connection import EngineRefused
 
     try:
         with engines.client(engine_url()) as api:

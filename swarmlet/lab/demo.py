@@ -20,14 +20,14 @@ from rich.markup import escape
 from rich.table import Table
 
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab import cluster, example, processes
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load, fetch
+from swarmlet.lab.loadgen import Load, fetch
+from swarmlet.util.task_set import cancel
 
 SERVICE = "web"
 REQUESTS_PER_SECOND = 100

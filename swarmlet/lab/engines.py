@@ -23,7 +23,7 @@ _LOADED_FILE = "images.json"
 
 def client(url: str) -> AbstractContextManager[APIClient]:
     """Raises Unavailable when the engine does not answer, and FailedPrecondition when it refuses."""
-    from swarmlet.runtime.docker_client import Client
+    from swarmlet.runtime.docker.api.client import Client
 
     return Client(url, None, TIMEOUT_SECONDS).operation()
 
@@ -69,7 +69,7 @@ def load(socket_path: str | Path, file: Path, name: str) -> None:
     """`name` is empty for what `docker save` wrote. Raises like `client`, or OSError."""
     from docker.utils import parse_repository_tag
 
-    from swarmlet.runtime.docker_client import raise_for_message
+    from swarmlet.runtime.docker.api.client import raise_for_message
 
     with file.open("rb") as body, client(f"unix://{socket_path}") as api:
         if name:

@@ -1,7 +1,7 @@
 """Gives a host the root of another Debian: `python -m swarmlet.lab.hostroot HOST ROOT ENVIRONMENT`.
 
 Started by `hosts` in the host's namespaces, instead of `hostinit`, which it then executes with the
-Python of that Debian. HOST is the host's directory, ENVIRONMENT the one that `roots` made for ROOT.
+Python of that Debian. HOST is the host's directory, ENVIRONMENT the one that `rootfs` made for ROOT.
 The host never writes to ROOT: its changes are kept in HOST.
 
 Of the machine it sees the devices, /tmp and the lab's directory, each at its own path.

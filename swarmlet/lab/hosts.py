@@ -31,7 +31,7 @@ from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailabl
 from swarmlet.lab import hostroot, processes
 from swarmlet.lab.engines import engine_answers
 from swarmlet.lab.hostinit import Plan, Service
-from swarmlet.lab.roots import ENGINE_PROGRAMS, Root
+from swarmlet.lab.rootfs import ENGINE_PROGRAMS, Root
 
 PROGRAMS = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 """Programs that the machine needs to make hosts, each with its Debian package."""

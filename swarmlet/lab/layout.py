@@ -18,7 +18,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.node.sockets import docker_socket_beside
+from swarmlet.node.sockets.local import docker_socket_beside
 
 LAB_VARIABLE = "SWARMLET_LAB"
 NODE_VARIABLE = "SWARMLET_LAB_NODE"

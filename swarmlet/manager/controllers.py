@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from swarmlet.manager.allocator.allocator import Allocator
 from swarmlet.manager.features import feature_level
-from swarmlet.manager.oldversions import OldVersions
 from swarmlet.manager.orchestrator.autoscale import Autoscaler
 from swarmlet.manager.orchestrator.jobs import JOBS
 from swarmlet.manager.orchestrator.reaper import Reaper
@@ -14,8 +13,9 @@ from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.rotation import ROOT_ROTATION
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
+from swarmlet.manager.secret_gc import OldVersions
 from swarmlet.manager.usage import UsageBook
-from swarmlet.manager.volumeclaims import VolumeClaims
+from swarmlet.manager.volume_claims import VolumeClaims
 
 
 def all_controllers(usage: UsageBook) -> list[Controller]:

@@ -13,13 +13,13 @@ import grpc.aio
 
 from swarmlet.api import pb
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.ca.authorize import peer_of
 from swarmlet.control.grpc import telling_errors
-from swarmlet.manager.agentcalls import AgentCalls
+from swarmlet.manager.agent_rpc import AgentCalls
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.mailbox import hold_session
+from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
+from swarmlet.transport.authorization import peer_of
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -20,16 +20,16 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.ids import new_id
 from swarmlet.api.logposition import LogPosition
-from swarmlet.control.facts import few
+from swarmlet.control.diagnostics.network_state import few
 from swarmlet.control.logs import LogSubject
-from swarmlet.manager.dispatcher.claims import check_log_batch
 from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.validation import check_log_batch
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.util.task_set import cancel
 
 QUEUE_BATCHES_MAX = 64
 WARNINGS_MAX = 100

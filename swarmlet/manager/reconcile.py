@@ -22,10 +22,10 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound, SwarmletError
-from swarmlet.api.histogram import Histogram
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
+from swarmlet.util.histogram import Histogram
 
 PAUSE_SECONDS = 0.005
 """The shortest time between the starts of two planning rounds."""

@@ -15,12 +15,12 @@ from typing import Any
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.background import cancel
 from swarmlet.api.errors import NotFound
 from swarmlet.api.ids import new_id
-from swarmlet.manager.dispatcher.claims import check_network_report
 from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.validation import check_network_report
 from swarmlet.store.store import Store
+from swarmlet.util.task_set import cancel
 
 NODE_SECONDS_MAX = 20.0
 """For one node's report; agents themselves give up after 15 s."""

@@ -1,5 +1,5 @@
 """A node's part of the cluster's networks: overlays, service addresses, names and published ports.
 
-`plane` does all of it in the kernel where that is possible; elsewhere `proxy` publishes ports. Both are told
-the managers' endpoint table. Addresses and ports are chosen by the managers' allocator, never here.
+`dataplane` does all of it in the kernel where that is possible; elsewhere `proxy` publishes ports. Both are
+told the managers' endpoint table. Addresses and ports are chosen by the managers' allocator, never here.
 """

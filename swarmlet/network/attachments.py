@@ -17,8 +17,8 @@ from typing import Any
 
 import structlog
 
-from swarmlet.api.background import to_the_end
-from swarmlet.api.files import replace_file
+from swarmlet.util.files import replace_file
+from swarmlet.util.task_set import to_the_end
 
 log = structlog.get_logger(__name__)
 

@@ -12,9 +12,9 @@ from contextlib import closing
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.network.ingress import Ingress, choose_backend
-from swarmlet.network.kernel.ingressplace import owners_here
-from swarmlet.network.kernel.overlay import Overlays
+from swarmlet.network.ingress.namespace import owners_here
+from swarmlet.network.ingress.routing_mesh import Ingress, choose_backend
+from swarmlet.network.overlay.overlays import Overlays
 
 log = structlog.get_logger(__name__)
 

@@ -13,17 +13,17 @@ from ipaddress import IPv4Address
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.histogram import Histogram
 from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.network.desired_state import Intended, Reader
+from swarmlet.network.diagnostics.report import Faults
 from swarmlet.network.dns.names import NameTable
-from swarmlet.network.examination import Faults
-from swarmlet.network.intended import Intended, Reader
-from swarmlet.network.kernel.overlay import Overlays
-from swarmlet.network.kernel.spec import EncryptionKeys, OverlaySpec
-from swarmlet.network.published import PublishedPorts, own_place, ways_back
-from swarmlet.network.replugging import plug_in_again
+from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, ways_back
+from swarmlet.network.overlay.overlays import Overlays
+from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec
+from swarmlet.network.reattach import plug_in_again
 from swarmlet.network.sandboxes import Sandboxes, Synced
 from swarmlet.network.table import EndpointTable
+from swarmlet.util.histogram import Histogram
 
 log = structlog.get_logger(__name__)
 

@@ -17,17 +17,17 @@ from typing import TypeVar
 import structlog
 
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.network.balancer.base import Address, Balancer, BalancerFailed, VirtualService
-from swarmlet.network.dns.answers import Responder
 from swarmlet.network.dns.container import ContainerNames
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream
-from swarmlet.network.kernel.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
-from swarmlet.network.kernel.links import list_links
-from swarmlet.network.kernel.namespaces import Namespace, is_sandbox
-from swarmlet.network.kernel.returnpaths import ReturnPaths
-from swarmlet.network.kernel.spec import mac_of
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.ingress.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
+from swarmlet.network.ingress.policy_routing import ReturnPaths
+from swarmlet.network.netlink.links import list_links
+from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
 
 APPEAR_SECONDS_MAX = 60.0
 _LOOK_SECONDS = 0.005
@@ -52,7 +52,7 @@ class Wanted:
     """Its own address on the ingress network, if it is on that."""
     ways_back: Sequence[IPv4Address] | None = None
     """If it should see its clients' addresses: the ingress addresses of the nodes through which they connect.
-    See `kernel.returnpaths`."""
+    See `network.ingress.policy_routing`."""
     target_ports: Collection[TargetPort] = ()
     """The only ports at which it answers on the ingress network."""
 

@@ -16,18 +16,18 @@ from pathlib import Path
 
 import structlog
 
-from swarmlet.api.background import Background
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.network.attachments import Attachments, Joined
-from swarmlet.network.backends import DRAIN_SECONDS
-from swarmlet.network.balancer.base import Address, Balancer
-from swarmlet.network.dns.answers import Responder
+from swarmlet.network.desired_state import Intended
 from swarmlet.network.dns.names import NameTable
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream, node_nameservers
-from swarmlet.network.intended import Intended
-from swarmlet.network.kernel.namespaces import is_sandbox
+from swarmlet.network.netlink.namespaces import is_sandbox
+from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.sandbox import Sandbox, Wanted
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, Balancer
+from swarmlet.util.task_set import Background
 
 Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
 """A container's addresses, by network, and what `Sandbox.sync` returned or raised for it."""

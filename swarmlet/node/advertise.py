@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from swarmlet.api.addresses import is_unspecified, join_address, split_address
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.statedir import Membership
+from swarmlet.node.state.directory import Membership
+from swarmlet.transport.addresses import is_unspecified, join_address, split_address
 
 
 def advertise_address(requested: str, listen_addr: str) -> str:

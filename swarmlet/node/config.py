@@ -7,12 +7,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet.api.addresses import DEFAULT_PORT
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
 from swarmlet.ca.root import CERT_EXPIRY_MIN
+from swarmlet.transport.addresses import DEFAULT_PORT
 
 if TYPE_CHECKING:
-    from swarmlet.raft.engine import RaftSettings
+    from swarmlet.raft.state import RaftSettings
 
 DOCKER_CERTS = Path("/etc/swarmlet/docker")
 

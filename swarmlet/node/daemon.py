@@ -18,8 +18,6 @@ import structlog
 
 from swarmlet import __version__
 from swarmlet.api import pb
-from swarmlet.api.addresses import split_address
-from swarmlet.api.background import Background, to_the_end
 from swarmlet.api.errors import (
     FailedPrecondition,
     SwarmletError,
@@ -27,15 +25,14 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.ids import new_id
-from swarmlet.api.ttrpc.server import Server
 from swarmlet.ca import unlockkey
-from swarmlet.ca.bootstrap import join
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
-from swarmlet.control.absent import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.node import eventloop, managercode
-from swarmlet.node.addresswatch import save_if_moved, watch_address
+from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
+from swarmlet.node import eventloop
+from swarmlet.node import manager_loader as managercode
+from swarmlet.node.address_watch import save_if_moved, watch_address
 from swarmlet.node.advertise import (
     advertise_address,
     at_its_address,
@@ -44,25 +41,29 @@ from swarmlet.node.advertise import (
     nobody_there,
     requested_listen_address,
 )
-from swarmlet.node.cautions import containers_left_warning
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.dockerclients import serve_docker_clients
-from swarmlet.node.failure import forget_failure, note_failure, reason_of
-from swarmlet.node.keys import Locked
+from swarmlet.node.connection_warnings import containers_left_warning
+from swarmlet.node.engine_api import serve_docker_clients
+from swarmlet.node.exit_reason import forget_failure, note_failure, reason_of
 from swarmlet.node.lazydashboard import LazyDashboard
-from swarmlet.node.listeners import Listeners, refuse_waiting
 from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.metrics.server import serving_metrics
 from swarmlet.node.networks import clear_host, require_balancer
 from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
-from swarmlet.node.servicemanager import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
-from swarmlet.node.statedir import Membership, RuntimeChoice, StateDir
+from swarmlet.node.sockets.listeners import Listeners, refuse_waiting
+from swarmlet.node.sockets.systemd import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
+from swarmlet.node.state.directory import Membership, RuntimeChoice, StateDir
+from swarmlet.node.state.keys import Locked
+from swarmlet.node.state.keystore import Vault
 from swarmlet.node.stopping import StopSignals, depart
 from swarmlet.node.swarm import SwarmNode
-from swarmlet.node.vault import Vault
-from swarmlet.runtime import memory_notes
+from swarmlet.runtime import tmpfs_owner as memory_notes
 from swarmlet.runtime.base import Runtime
+from swarmlet.transport.addresses import split_address
+from swarmlet.transport.bootstrap import join
+from swarmlet.transport.ttrpc.server import Server
+from swarmlet.util.task_set import Background, to_the_end
 
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
@@ -245,7 +246,7 @@ class Daemon:
             return await self._changing.see_through(self._make_alone(request))
         async with self._outside_a_swarm():
             await managercode.load()
-            from swarmlet.node import founding
+            from swarmlet.node import swarm_init as founding
 
             listen = requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
@@ -327,7 +328,7 @@ class Daemon:
             if swarm is None:
                 raise Unavailable(NOT_PART_OF_A_SWARM)
             if swarm.manager is not None and not request.force:
-                from swarmlet.node.quorumwarnings import manager_leave_warning
+                from swarmlet.node.quorum_warnings import manager_leave_warning
 
                 raise FailedPrecondition(manager_leave_warning(swarm.manager.raft))
             warnings = await swarm.leave(force=request.force)
@@ -369,7 +370,9 @@ class Daemon:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._alone_at_work():
             swarm, manager = self._managing()
-            from swarmlet.node import disaster, founding, quorumwarnings
+            from swarmlet.node import quorum_warnings as quorumwarnings
+            from swarmlet.node import swarm_init as founding
+            from swarmlet.node.backup import recovery as disaster
 
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, listen_address(before, self._config)
@@ -421,7 +424,7 @@ class Daemon:
     def backup(self) -> AsyncGenerator[pb.BackupResponse, None]:
         """The cluster's state; on managers only."""
         swarm, manager = self._managing()
-        from swarmlet.node.disaster import backup
+        from swarmlet.node.backup.recovery import backup
 
         return backup(manager, cluster_id=swarm.identity.cluster_id, now=self._now)
 
@@ -429,7 +432,8 @@ class Daemon:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
             await managercode.load()
-            from swarmlet.node import disaster, founding
+            from swarmlet.node import swarm_init as founding
+            from swarmlet.node.backup import recovery as disaster
 
             first, state = await disaster.received(requests)
             listen = self._config.listen_addr
@@ -489,7 +493,7 @@ class Daemon:
         vault, identity = await asyncio.to_thread(Vault.open, self._state, membership.node_id, unlock_key)
         if identity.role == pb.NODE_ROLE_MANAGER:
             await managercode.load()
-            from swarmlet.node.repair import check_has_log
+            from swarmlet.node.backup.repair import check_has_log
 
             check_has_log(self._state, membership)
         membership = save_if_moved(self._state, membership, at_its_address(membership, self._config))

@@ -9,14 +9,14 @@ from swarmlet.node.config import DaemonConfig
 
 if TYPE_CHECKING:
     from swarmlet.dashboard.server import Dashboard
-    from swarmlet.node.pages import Owner
+    from swarmlet.node.dashboard_setup import Owner
 
 
 class LazyDashboard:
     """Has the methods of `Dashboard`."""
 
     def __init__(self, config: DaemonConfig, owner: Owner) -> None:
-        """Raises as `pages.make_dashboard` does for invalid flags."""
+        """Raises as `dashboard_setup.make_dashboard` does for invalid flags."""
         self._config = config
         self._owner = owner
         is_configured = config.dashboard_addr or config.dashboard_names or config.dashboard_cert
@@ -35,6 +35,6 @@ class LazyDashboard:
             await self._dashboard.stop()
 
     def _make(self) -> Dashboard:
-        from swarmlet.node.pages import make_dashboard
+        from swarmlet.node.dashboard_setup import make_dashboard
 
         return make_dashboard(self._config, self._owner)

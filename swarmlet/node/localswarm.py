@@ -18,11 +18,11 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.ttrpc.server import Server
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.grpc import ControlSource, add_control_to_server, telling_errors
-from swarmlet.node.failure import reason_of
-from swarmlet.node.sockets import open_socket
+from swarmlet.node.exit_reason import reason_of
+from swarmlet.node.sockets.local import open_socket
+from swarmlet.transport.ttrpc.server import Server
 
 if TYPE_CHECKING:
     _Context = grpc.aio.ServicerContext[Any, Any]

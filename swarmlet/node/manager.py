@@ -17,8 +17,6 @@ import grpc
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import join_address, split_address
-from swarmlet.api.background import Background, cancel
 from swarmlet.api.errors import (
     FailedPrecondition,
     NotLeader,
@@ -28,44 +26,52 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.v1 import ca_pb2_grpc, control_pb2_grpc, dispatcher_pb2_grpc, raft_pb2_grpc
-from swarmlet.ca.authorize import Peer, RoleInterceptor, peer_of
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, RELAY_PROTOCOL, BootstrapServer, tls_ports
-from swarmlet.ca.credentials import SERVER_OPTIONS, channel, server_credentials
 from swarmlet.ca.identity import Identity
-from swarmlet.ca.peers import Dialer, admit, admit_agent
 from swarmlet.ca.root import join_certificates, split_certificates
 from swarmlet.ca.rotation import trusted_roots_pem
 from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.control.control import Control
-from swarmlet.control.forward import PAUSE_SECONDS, ForwardingControl
+from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
 from swarmlet.control.grpc import add_control_to_server, call, telling_errors
-from swarmlet.control.majority import is_certainly_lost, no_leader
-from swarmlet.manager.agentcalls import AgentCalls
+from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.manager.agent_rpc import AgentCalls
 from swarmlet.manager.controllers import all_controllers
-from swarmlet.manager.dispatcher.changeover import keep_on_transport
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.relay import Relay
-from swarmlet.manager.dispatcher.relayed import RelayedSessions
 from swarmlet.manager.dispatcher.session import Session
-from swarmlet.manager.dispatcher.spreading import keep_spread
-from swarmlet.manager.dispatcher.stream import AgentStreams
+from swarmlet.manager.dispatcher.session_balancer import keep_spread
+from swarmlet.manager.dispatcher.transport_switch import keep_on_transport
+from swarmlet.manager.dispatcher.transports.relay import Relay
+from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
+from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.grpc import DispatcherService
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
-from swarmlet.manager.volumemover import keep_moving
+from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.keykeeper import KeyKeeper
 from swarmlet.node.membership import ManagerKeeper, MembershipServicer
-from swarmlet.node.standing import PeerGuard, Standing
-from swarmlet.node.statedir import StateDir
-from swarmlet.node.vault import Vault
+from swarmlet.node.security.autolock import KeyKeeper
+from swarmlet.node.security.peer_roles import PeerGuard, Standing
+from swarmlet.node.state.directory import StateDir
+from swarmlet.node.state.keystore import Vault
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode
+from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
+from swarmlet.transport.bootstrap import (
+    AGENT_PROTOCOL,
+    PEER_PROTOCOL,
+    RELAY_PROTOCOL,
+    BootstrapServer,
+    tls_ports,
+)
+from swarmlet.transport.dialer import Dialer, admit, admit_agent
+from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, channel, server_credentials
+from swarmlet.util.task_set import Background, cancel
 
 FORWARD_SECONDS = 10.0
 JOIN_LEADER_SECONDS = 7.0

@@ -13,12 +13,12 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable, from_code
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
-from swarmlet.ca.authorize import Peer, peer_of
 from swarmlet.control.grpc import ANSWER_TRAILER, telling_errors
-from swarmlet.raft.changes import LOSS_OF_QUORUM, keeps_majority
+from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import WatchOverflow
+from swarmlet.transport.authorization import Peer, peer_of
 
 REDIRECTS_MAX = 5
 JOIN_SECONDS_MAX = 55.0

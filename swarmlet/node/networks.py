@@ -19,26 +19,26 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from swarmlet.agent.journal import BOOT_ID, TableFile
+from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
-from swarmlet.api.addresses import split_address
-from swarmlet.api.background import Background, cancel
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.api.histogram import Histogram
-from swarmlet.network.dns.counts import Counts
-from swarmlet.network.proxy import PortProxy
+from swarmlet.network.dns.metrics import Counts
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
-from swarmlet.network.taskports import TaskPorts
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.deputy import Deputy
+from swarmlet.node.dns_fallback import Deputy
 from swarmlet.node.openfiles import allow_open_files
-from swarmlet.node.statedir import Membership, StateDir
+from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
+from swarmlet.transport.addresses import split_address
+from swarmlet.util.histogram import Histogram
+from swarmlet.util.task_set import Background, cancel
 
 if TYPE_CHECKING:
-    from swarmlet.network.plane import KernelPlane
-    from swarmlet.runtime.docker_guests import GuestNetworks
+    from swarmlet.network.dataplane import KernelPlane
+    from swarmlet.runtime.docker.standalone_containers import GuestNetworks
 
 DEPUTY_SECONDS = 10.0
 """The pause between checks that a deputy runs.
@@ -66,8 +66,8 @@ async def _why_no_balancer(config: DaemonConfig) -> str:
         return "with --runtime process the kernel balances nothing"
     if os.geteuid() != 0:
         return "the daemon does not run as root"
-    from swarmlet.network.balancer.choice import choose_balancer
-    from swarmlet.network.ingress import choose_backend
+    from swarmlet.network.balancer.factory import choose_balancer
+    from swarmlet.network.ingress.routing_mesh import choose_backend
 
     try:
         await asyncio.to_thread(choose_balancer, config.balancer)
@@ -161,7 +161,7 @@ class NodeNetwork:
         allow_open_files()
         self.without_overlays = await self._try_kernel()
         if self.runtime.name == "docker":
-            from swarmlet.runtime.docker import DockerRuntime
+            from swarmlet.runtime.docker.runtime import DockerRuntime
 
             assert isinstance(self.runtime, DockerRuntime)
             self._guest_networks = self.runtime.guests
@@ -282,13 +282,13 @@ class NodeNetwork:
             return f"the node's address {self.node_address} is not an IPv4 address that others reach"
         # Imported here, because other nodes do not need it, and in a thread, because it would hold up the
         # loop.
-        kernel = await asyncio.to_thread(importlib.import_module, "swarmlet.network.plane")
+        kernel = await asyncio.to_thread(importlib.import_module, "swarmlet.network.dataplane")
         why_not: str = await kernel.can_overlay()
         if why_not:
             return why_not
         self.without_encryption = await kernel.can_encrypt()
         try:
-            choice = await asyncio.to_thread(importlib.import_module, "swarmlet.network.balancer.choice")
+            choice = await asyncio.to_thread(importlib.import_module, "swarmlet.network.balancer.factory")
             name, make_balancer, balances_ipv6 = await asyncio.to_thread(
                 choice.choose_balancer, self.wanted_balancer
             )

@@ -13,19 +13,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet.agent.journal import FileJournal
+from swarmlet.agent.task_store import FileJournal
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.sockets import NOWHERE, docker_socket_of, task_socket_beside
-from swarmlet.node.statedir import RuntimeChoice, StateDir
+from swarmlet.node.sockets.local import NOWHERE, docker_socket_of, task_socket_beside
+from swarmlet.node.state.directory import RuntimeChoice, StateDir
 from swarmlet.runtime.base import Runtime
-from swarmlet.runtime.docker_socket import ApiSockets
+from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.engine_address import engine_url, socket_path
-from swarmlet.runtime.process import ProcessRuntime
+from swarmlet.runtime.process.runtime import ProcessRuntime
 
 if TYPE_CHECKING:
-    from swarmlet.runtime.docker_cleanup import ImageCleanup
+    from swarmlet.runtime.docker.cleanup import ImageCleanup
 
 LAB_MARKERS = ("SWARMLET_LAB", "SWARMLET_LAB_NODE")
 """Environment variables by which a lab finds every process of a node."""
@@ -50,8 +50,8 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
     if not sign:
         return RuntimeChoice("process", "this host has no Docker Engine")
     # Only here: the engine's client costs a process without an engine 8 MiB.
-    from swarmlet.runtime.docker_connection import EngineUnusable
-    from swarmlet.runtime.docker_support import examine
+    from swarmlet.runtime.docker.api.connection import EngineUnusable
+    from swarmlet.runtime.docker.support import examine
 
     url = engine_url(config.docker_host)
     try:
@@ -106,7 +106,7 @@ def make_runtime(
 ) -> Runtime:
     """The engine need not answer yet. `directory` is for tasks that run as programs."""
     if choice.runtime == "docker":
-        from swarmlet.runtime.docker import DockerRuntime
+        from swarmlet.runtime.docker.runtime import DockerRuntime
 
         runtime = DockerRuntime(config.docker_host, owner=owner, hostname=hostname)
         engine = socket_path(engine_url(config.docker_host))
@@ -122,7 +122,7 @@ def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], 
     """Has the runtime watch its engine's disk until it is closed; None if it has no engine."""
     if runtime.name != "docker":
         return None
-    from swarmlet.runtime.docker import DockerRuntime
+    from swarmlet.runtime.docker.runtime import DockerRuntime
 
     assert isinstance(runtime, DockerRuntime)
     runtime.watch_disk(state.worker / "images.json", disk_changed)

@@ -1,7 +1,8 @@
 """This node in its swarm: always an agent, and a manager while the node has that role.
 
 Follows the role that the cluster wants. An error that the node cannot survive (a disk that fails to
-store the managers' log) ends the daemon. The manager's code is imported where it is used: see `managercode`.
+store the managers' log) ends the daemon. The manager's code is imported where it is used: see
+`manager_loader`.
 """
 
 from __future__ import annotations
@@ -17,29 +18,29 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.journal import FileJournal
-from swarmlet.agent.leaderlink import LeaderLink
+from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.task_store import FileJournal
 from swarmlet.api import pb
-from swarmlet.api.addresses import split_address
-from swarmlet.api.background import cancel, to_the_end
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
-from swarmlet.ca.atrest import SealBroken
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL
 from swarmlet.ca.identity import Identity
-from swarmlet.ca.peers import Dialer
-from swarmlet.control.majority import CERTAIN_SECONDS, lost_seconds
-from swarmlet.node import managercode
+from swarmlet.ca.keyring import SealBroken
+from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
+from swarmlet.node import manager_loader as managercode
 from swarmlet.node.advertise import address_from_here, listen_address
-from swarmlet.node.cautions import containers_left_warning, no_answer, way_back
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.identities import IdentityKeeper
+from swarmlet.node.connection_warnings import containers_left_warning, no_answer, way_back
 from swarmlet.node.memory import keep_trimmed
 from swarmlet.node.networks import network_of, remembered_tables
 from swarmlet.node.runtimes import start_cleanup
-from swarmlet.node.statedir import Membership, StateDir
-from swarmlet.node.vault import Vault
+from swarmlet.node.security.cert_renewal import IdentityKeeper
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.node.state.keystore import Vault
 from swarmlet.runtime.base import Runtime, Usage
+from swarmlet.transport.addresses import split_address
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL
+from swarmlet.transport.dialer import Dialer
+from swarmlet.util.task_set import cancel, to_the_end
 
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
@@ -326,11 +327,11 @@ class SwarmNode:
 
     async def _start_manager(self) -> None:
         await managercode.load()
+        from swarmlet.node.backup.repair import with_remedy
         from swarmlet.node.manager import Manager
-        from swarmlet.node.repair import with_remedy
         from swarmlet.raft.directory import LogDiverged
-        from swarmlet.raft.journal import JournalCorrupt
         from swarmlet.raft.snapshot import SnapshotCorrupt
+        from swarmlet.raft.wal import JournalCorrupt
 
         try:
             manager = Manager(
@@ -356,7 +357,7 @@ class SwarmNode:
             self._spawn(self._join_group(manager), "join")
 
     async def _run_manager(self, manager: Manager) -> None:
-        from swarmlet.node.repair import with_remedy
+        from swarmlet.node.backup.repair import with_remedy
         from swarmlet.raft.directory import LogDiverged, note_diverged
         from swarmlet.raft.node import RaftStopped
 

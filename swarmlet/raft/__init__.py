@@ -1,7 +1,7 @@
 """Agreement between managers: PySyncObj's engine, made safe.
 
 A replicated log of opaque byte strings. Nothing outside imports pysyncobj; nothing in here knows what the
-bytes mean. `agreement` is the interface for other packages.
+bytes mean. `consensus` is the interface for other packages.
 """
 
 import socket

@@ -41,11 +41,11 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.features import VersionTooOld
 from swarmlet.raft.directory import LogDiverged
-from swarmlet.raft.engine import DATA, LEADER, Outcome
 from swarmlet.raft.follower import Following
-from swarmlet.raft.journal import Entry
 from swarmlet.raft.leader import Leading
-from swarmlet.raft.plausible import objection
+from swarmlet.raft.state import DATA, LEADER, Outcome
+from swarmlet.raft.validation import objection
+from swarmlet.raft.wal import Entry
 
 APPLY_ENTRIES_MAX = 256
 APPLY_BYTES_MAX = 16 << 10

@@ -8,11 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.files import replace_file, sync_directory
-from swarmlet.ca.atrest import KeyRing
-from swarmlet.raft.journal import Journal, JournalCorrupt
+from swarmlet.ca.keyring import KeyRing
 from swarmlet.raft.snapshot import SnapshotFile
+from swarmlet.raft.wal import Journal, JournalCorrupt
 from swarmlet.raft.watermark import WatermarkFile
+from swarmlet.util.files import replace_file, sync_directory
 
 JOURNAL, SNAPSHOT, WATERMARK, DIVERGED = "journal", "snapshot", "watermark", "diverged"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.raft.engine import CANDIDATE, FOLLOWER, LEADER, EngineState
+from swarmlet.raft.state import CANDIDATE, FOLLOWER, LEADER, EngineState
 
 MISSED_LEADER_SHARES = (0.4, 1.0)
 """Of the shortest election timeout: how long a leader whose connection broke may take to reconnect."""

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.raft.elections import Elections
-from swarmlet.raft.engine import NOOP, IncomingSnapshot, Outcome, checksum
-from swarmlet.raft.journal import Entry
 from swarmlet.raft.snapshot import Snapshot
+from swarmlet.raft.state import NOOP, IncomingSnapshot, Outcome, checksum
+from swarmlet.raft.wal import Entry
 
 
 class Following(Elections):

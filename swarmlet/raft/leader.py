@@ -13,7 +13,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.raft.elections import Elections
-from swarmlet.raft.engine import (
+from swarmlet.raft.state import (
     LEADER,
     MEMBERSHIP,
     Flight,
@@ -22,7 +22,7 @@ from swarmlet.raft.engine import (
     SnapshotTransfer,
     checksum,
 )
-from swarmlet.raft.journal import Entry
+from swarmlet.raft.wal import Entry
 
 PROPOSALS_TAKEN_MAX = 4096
 """In one round."""

@@ -23,17 +23,17 @@ from swarmlet.api.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from swarmlet.api.histogram import Histogram
-from swarmlet.raft.agreement import StateMachine
-from swarmlet.raft.carrier import Carrier, restore_at_once
-from swarmlet.raft.changes import MembershipChanges
-from swarmlet.raft.contact import Contact
+from swarmlet.raft.consensus import StateMachine
 from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.diskwatch import DiskWatch
-from swarmlet.raft.engine import DATA, LEADER, MEMBERSHIP, NOOP, Outcome, ProposalCallback, RaftSettings
+from swarmlet.raft.membership import MembershipChanges
+from swarmlet.raft.reachability import Contact
+from swarmlet.raft.snapshot_transfer import Carrier, restore_at_once
+from swarmlet.raft.state import DATA, LEADER, MEMBERSHIP, NOOP, Outcome, ProposalCallback, RaftSettings
 from swarmlet.raft.waiters import Waiters
 from swarmlet.raft.worker import Worker
+from swarmlet.util.histogram import Histogram
 
 PROPOSALS_MAX = 10_000
 INBOX_EVENTS_MAX = 256
@@ -78,7 +78,7 @@ def bootstrap(files: RaftFiles, member: pb.RaftMember) -> None:
 
 
 class RaftNode:
-    """Implements `agreement.Agreement`."""
+    """Implements `consensus.Agreement`."""
 
     def __init__(
         self,

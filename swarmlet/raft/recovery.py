@@ -22,13 +22,13 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.features import VersionTooOld
-from swarmlet.ca.atrest import KeyRing
-from swarmlet.raft.agreement import StateMachine
-from swarmlet.raft.carrier import restore_at_once
+from swarmlet.ca.keyring import KeyRing
+from swarmlet.raft.consensus import StateMachine
 from swarmlet.raft.directory import DIVERGED, JOURNAL, SNAPSHOT, WATERMARK, RaftFiles
-from swarmlet.raft.engine import DATA, MEMBERSHIP, fit_log_to_snapshot, members_after
-from swarmlet.raft.journal import Journal, JournalCorrupt
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotFile, SnapshotSource
+from swarmlet.raft.snapshot_transfer import restore_at_once
+from swarmlet.raft.state import DATA, MEMBERSHIP, fit_log_to_snapshot, members_after
+from swarmlet.raft.wal import Journal, JournalCorrupt
 from swarmlet.raft.watermark import WatermarkFile
 
 

@@ -23,9 +23,9 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.files import BREATH_BYTES, AsideFile, let_others_run, remove_leftovers
-from swarmlet.ca.atrest import OVERHEAD_BYTES, KeyRing, SealBroken
-from swarmlet.raft.sealed import HEADER_BYTES, PIECE_BYTES, FileSeal
+from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
+from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
+from swarmlet.util.files import BREATH_BYTES, AsideFile, let_others_run, remove_leftovers
 
 FILE_MAGIC = b"SWSNAP\x00\x02"
 STREAM_MAGIC = b"SWSTRM\x00\x01"

@@ -6,7 +6,7 @@ drops the old one first. What is queued is bounded: a peer that does not keep up
 connection, and the leader starts again from what the peer confirmed. A manager that does not
 keep up itself, with a disk that hangs for instance, stops reading.
 
-The owner decides how connections are made, and which are accepted: see `ca.peers`.
+The owner decides how connections are made, and which are accepted: see `transport.dialer`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.api.background import Background
-from swarmlet.api.connection import Connection
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.framing import Frames, framed
 from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.raft.node import PeerEvents
+from swarmlet.transport.connection import Connection
+from swarmlet.transport.framing import Frames, framed
+from swarmlet.util.task_set import Background
 
 QUEUE_BYTES_MAX = 64 << 20
 RECONNECT_SECONDS_MIN = 0.05

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
 from swarmlet.raft.core import Core
-from swarmlet.raft.engine import LEADER
+from swarmlet.raft.state import LEADER
 
 
 class Waiters:

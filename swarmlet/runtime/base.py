@@ -25,8 +25,8 @@ from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.gotemplate import Fields
 from swarmlet.api.tasktemplates import context_for
+from swarmlet.util.gotemplate.template import Fields
 
 
 class TaskRejected(Exception):

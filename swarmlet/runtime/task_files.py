@@ -21,10 +21,10 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.gofunctions import Functions
-from swarmlet.api.gotemplate import Template, TemplateError
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
+from swarmlet.util.gotemplate.functions import Functions
+from swarmlet.util.gotemplate.template import Template, TemplateError
 
 _MOUNTS = Path("/proc/self/mounts")
 _DEFAULT_MODE = 0o444

@@ -14,13 +14,13 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
-from swarmlet.control.network_spec import fill_network_defaults, make_canonical
-from swarmlet.control.networks import check_new_network, resolve_networks
-from swarmlet.control.ports import check_ports
-from swarmlet.control.privileges import check_allowed
-from swarmlet.control.service_settings import check_settings
-from swarmlet.control.service_spec import fill_defaults
-from swarmlet.control.services import check_level, updated_spec
+from swarmlet.control.resources.networks import check_new_network, resolve_networks
+from swarmlet.control.resources.services import check_level, updated_spec
+from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
+from swarmlet.control.validation.ports import check_ports
+from swarmlet.control.validation.privileges import check_allowed
+from swarmlet.control.validation.service_settings import check_settings
+from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX

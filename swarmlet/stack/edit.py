@@ -1,4 +1,4 @@
-"""Plans the edit of a file that `compose.describe` wrote: only what the edit touches is changed.
+"""Plans the edit of a file that `compose.export` wrote: only what the edit touches is changed.
 
 So settings that a Compose file cannot express stay, as do changes that others have made meanwhile. Pure.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.describe import changed
+from swarmlet.compose.export import changed
 from swarmlet.compose.project import Project
 from swarmlet.compose.validation import validate
 from swarmlet.stack.plan import Plan, make_plan

@@ -14,9 +14,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
-from swarmlet.control.network_spec import differences
-from swarmlet.control.payload_spec import outside_stack
-from swarmlet.control.service_spec import fill_defaults
+from swarmlet.control.validation.network_spec import differences
+from swarmlet.control.validation.secret_config_spec import outside_stack
+from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.stack.checks import check
 from swarmlet.stack.references import Ids, refer_by_id
 from swarmlet.stack.state import State

@@ -21,9 +21,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
-from swarmlet.store.pacer import Pacer
 from swarmlet.store.snapshot import Restoring, encoded_state
 from swarmlet.store.tables import REFERENCES, Tables, unwrap
+from swarmlet.store.time_slicer import Pacer
 from swarmlet.store.transaction import CHANGES_MAX, Unit
 from swarmlet.store.transaction import Transaction as Transaction  # for callers of `update` and `batch`
 from swarmlet.store.watch import Change, ChangeFilter, Listener, Watcher
@@ -37,7 +37,7 @@ log = structlog.get_logger(__name__)
 
 
 class Proposer(Protocol):
-    """What the store needs of `raft.agreement`."""
+    """What the store needs of `raft.consensus`."""
 
     async def propose(self, data: bytes) -> object:
         """Returns what `apply` returned for this entry, once it is committed and applied here.

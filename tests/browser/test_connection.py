@@ -17,7 +17,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
-from swarmlet.dashboard import doorkeeper, feed, tab
+from swarmlet.dashboard import auth as doorkeeper
+from swarmlet.dashboard import feed
+from swarmlet.dashboard import websocket as tab
 from tests.browser.chromium import WAIT_SECONDS_MAX, Browser, Page
 from tests.browser.conftest import following
 from tests.builders import a_cluster, a_node, a_service, a_task

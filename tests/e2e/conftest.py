@@ -18,13 +18,13 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.cli.client import Address
 from swarmlet.cli.errors import CliError
 from swarmlet.lab import cluster, layout
-from swarmlet.runtime import memory_notes
-from tests import typed
+from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
+from tests import cli_runner as typed
 
 T = TypeVar("T")
 

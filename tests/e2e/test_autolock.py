@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.ca.bootstrap import PORT_OFFSET
 from swarmlet.lab import layout, processes
+from swarmlet.transport.bootstrap import PORT_OFFSET
 from tests.e2e.conftest import Commands, Daemons
 
 LOCKED = "Swarm is encrypted and needs to be unlocked before it can be used. "

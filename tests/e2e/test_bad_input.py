@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc.blocking import CallFailed
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
+from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.e2e.conftest import Commands, Daemons
 from tests.torture.disks import Disk, DiskMissing, place
 

@@ -21,13 +21,13 @@ from swarmlet.api import pb
 from swarmlet.api.errors import PermissionDenied
 from swarmlet.api.ids import new_id
 from swarmlet.api.v1 import ca_pb2_grpc
-from swarmlet.ca.credentials import channel
 from swarmlet.ca.identity import FILE_NAME, Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.lab import cluster, example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load, Outcome
+from swarmlet.lab.loadgen import Load, Outcome
+from swarmlet.transport.grpc_credentials import channel
 from tests.e2e.conftest import Commands, Daemons, running_lab
 from tests.unit.ca.roots import ecdsa, pem_of, root_of, rsa_key
 

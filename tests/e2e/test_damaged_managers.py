@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
-from swarmlet.node.keys import ManagerKeys
-from swarmlet.raft.engine import MEMBERSHIP
-from swarmlet.raft.journal import Journal, JournalCorrupt
+from swarmlet.node.state.keys import ManagerKeys
+from swarmlet.raft.state import MEMBERSHIP
+from swarmlet.raft.wal import Journal, JournalCorrupt
 from tests.e2e.conftest import Commands, Daemons
 
 NAMES = ("manager1", "manager2", "manager3")

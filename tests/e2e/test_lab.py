@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cli.delegation import ran
-from swarmlet.lab import cluster, cuts, layout, processes
+from swarmlet.lab import cluster, layout, processes
+from swarmlet.lab import partitions as cuts
 from tests.e2e.conftest import Commands, running_lab
 
 

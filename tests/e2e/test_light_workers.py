@@ -20,8 +20,14 @@ NOT_ON_WORKERS = re.compile(
 SHARED = {
     # To serve the operations of managers with a refusal, on the local socket and to Docker's clients.
     "swarmlet.control",
-    *(f"swarmlet.control.{name}" for name in ("absent", "grpc", "interface", "majority")),
-    *(f"swarmlet.control.{name}" for name in ("doors", "eventwords", "filters", "forward")),
+    "swarmlet.control.not_manager",
+    "swarmlet.control.grpc",
+    "swarmlet.control.interface",
+    "swarmlet.control.quorum_errors",
+    "swarmlet.control.frontend",
+    "swarmlet.control.event_mapping",
+    "swarmlet.control.filters",
+    "swarmlet.control.forwarding",
     # Definitions of objects and their changes.
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
 }
@@ -32,11 +38,19 @@ def of_managers(modules: Iterable[str]) -> list[str]:
 
 
 def test_what_a_worker_loads_for_containers_metrics_and_clients_has_no_code_of_managers() -> None:
-    loaded = (
-        "cli.daemon_commands cli.service cli.stack node.daemon node.metrics.exposition runtime.docker "
-        "network.plane network.balancer.choice engineapi.application api.http"
-    )
-    imports = "; ".join(f"import swarmlet.{name}" for name in loaded.split())
+    loaded = [
+        "swarmlet.cli.daemon_commands",
+        "swarmlet.cli.commands.service.group",
+        "swarmlet.cli.commands.stack.group",
+        "swarmlet.node.daemon",
+        "swarmlet.node.metrics.exposition",
+        "swarmlet.runtime.docker.runtime",
+        "swarmlet.network.dataplane",
+        "swarmlet.network.balancer.factory",
+        "swarmlet.engineapi.application",
+        "swarmlet.transport.http",
+    ]
+    imports = "; ".join(f"import {name}" for name in loaded)
 
     listed = subprocess.check_output([sys.executable, "-c", f"import sys; {imports}; print(*sys.modules)"])
 
@@ -48,7 +62,7 @@ def test_a_daemon_loads_only_the_parts_of_libraries_that_it_asks_for() -> None:
         import sys
         from swarmlet.node.memory import skip_unused_imports
         skip_unused_imports()
-        import swarmlet.network.plane, swarmlet.runtime.docker
+        import swarmlet.network.dataplane, swarmlet.runtime.docker.runtime
         assert not sys.modules.get("pyroute2.ndb") and not sys.modules.get("charset_normalizer")
         from pyroute2 import IPVS, IPRoute
         assert IPRoute is sys.modules["pyroute2.iproute"].IPRoute

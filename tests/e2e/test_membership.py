@@ -17,10 +17,10 @@ from contextlib import contextmanager
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc.blocking import CallFailed
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.lab import cluster, layout, processes
-from swarmlet.lab.load import Load
+from swarmlet.lab.loadgen import Load
+from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.e2e.conftest import Commands, Daemons, running_lab, web_command
 
 pytestmark = pytest.mark.timeout(300)

@@ -9,7 +9,7 @@ import asyncio
 
 from benchmarks.port_changes import changing
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load
+from swarmlet.lab.loadgen import Load
 from tests.e2e.conftest import Commands, web_command
 
 

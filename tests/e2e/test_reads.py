@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc.blocking import CallFailed
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
+from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.e2e.conftest import SLEEPER, Commands
 
 NAMES = ("--format", "{{.Name}}")

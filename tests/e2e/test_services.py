@@ -11,7 +11,7 @@ import subprocess
 import termios
 
 from swarmlet.lab import cluster, processes
-from swarmlet.lab.load import Load, fetch
+from swarmlet.lab.loadgen import Load, fetch
 from tests.e2e.conftest import SLEEPER, Commands, web_command
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from swarmlet.ca.bootstrap import join
+from swarmlet.transport.bootstrap import join
 from tests.e2e.conftest import Commands
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from swarmlet.runtime.docker import DockerRuntime
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.engine import (
     DEFAULT_SOCKET,
     IMAGE,

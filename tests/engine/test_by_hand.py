@@ -13,8 +13,8 @@ import pytest
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.runtime.docker import DockerRuntime
-from swarmlet.runtime.docker_config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.daemons import Daemon, daemon, make_task
 from tests.engine.engine import PrivateEngine
 from tests.simulated import MemoryJournal, NoProxy

@@ -12,9 +12,9 @@ import docker
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.runtime.base import TaskFailed, TaskRejected
-from swarmlet.runtime.docker import DockerController, DockerRuntime
+from swarmlet.runtime.docker.runtime import DockerController, DockerRuntime
 from tests.engine.engine import IMAGE
 from tests.unit.cli.fakes import FakeDaemon, serving
 from tests.unit.runtime.builders import RESOURCES, no_progress

@@ -16,10 +16,10 @@ import docker
 import pytest
 
 from swarmlet.ca.root import RootCA
-from swarmlet.cli.daemon import daemon
+from swarmlet.cli.commands.daemon import daemon
 from tests.e2e.conftest import Daemons, daemons, short_tmp  # noqa: F401
 from tests.freeport import free_port
-from tests.unit.engineapi.test_secured import certificates, services_at
+from tests.unit.engineapi.test_tls_listener import certificates, services_at
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(240)]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.node.sockets import open_socket
+from swarmlet.node.sockets.local import open_socket
 from tests.builders import a_cluster, a_node
 from tests.dockerclient import DOCKER
 from tests.engine.engine import IMAGE, PrivateEngine

@@ -8,7 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import Execution, TaskFailed
-from swarmlet.runtime.docker import DockerRuntime
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.daemons import Daemon, daemon, make_task, started
 from tests.engine.engine import IMAGE, PrivateEngine
 from tests.unit.runtime.builders import eventually

@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
-from swarmlet.runtime.docker_config import OWNER_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL
 from tests.e2e.conftest import Commands, running_lab
 
 pytestmark = pytest.mark.engine

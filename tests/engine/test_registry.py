@@ -17,7 +17,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
-from swarmlet.runtime.docker import DockerRuntime
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.engine import IMAGE
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, serving
 from tests.unit.runtime.builders import RESOURCES, make_task, no_progress

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.mailbox import hold_session
+from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.store.store import Store
 from swarmlet.store.verify import violations
@@ -29,7 +29,7 @@ from tests.fuzz.control_requests import plan_all
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import Defect, require
 from tests.sim.clock import run_virtually
-from tests.unit.dispatcher.fakes import FakeAgent, leading
+from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
 
 HOSTILE, HONEST = "two", "one"
 LOGS = b"L"

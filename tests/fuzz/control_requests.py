@@ -33,7 +33,7 @@ from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack,
 from tests.fuzz.target import require
 from tests.sim.clock import run_virtually
 from tests.unit.control.fakes import Desk, make_desk
-from tests.unit.control.office import an_office
+from tests.unit.control.fixtures import an_office
 
 METHOD_BITS, WITH_CURRENT_VERSION = 0x7F, 0x80
 QUIET_SECONDS = 60

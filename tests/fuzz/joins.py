@@ -1,6 +1,6 @@
 """What a stranger can send to the port where machines join: HTTP, tokens, certificate requests.
 
-The real server of `ca.bootstrap` and the real certificate authority, with bytes given to
+The real server of `transport.bootstrap` and the real certificate authority, with bytes given to
 its protocol where TLS would have decrypted them. Nobody may get a certificate but for a
 key that he has and with a token of the cluster, in the role of that token.
 
@@ -23,12 +23,12 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.ca import tokens
-from swarmlet.ca.bootstrap import CERTIFICATE_PATH, ROOT_CERTIFICATE_PATH, BootstrapServer
 from swarmlet.ca.identity import new_key_and_csr, subject_of
+from swarmlet.transport.bootstrap import CERTIFICATE_PATH, ROOT_CERTIFICATE_PATH, BootstrapServer
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import require
 from tests.unit.ca.builders import Cluster as Certified
-from tests.unit.control.office import an_office
+from tests.unit.control.fixtures import an_office
 
 WORKER, MANAGER = b"@TOKEN-W".ljust(85, b"@"), b"@TOKEN-M".ljust(85, b"@")
 """As long as a token, so that the length in a head stays right."""

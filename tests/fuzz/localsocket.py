@@ -16,10 +16,10 @@ from typing import Any
 import grpc
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc import frames
-from swarmlet.api.ttrpc.blocking import CallFailed
-from swarmlet.api.ttrpc.frames import Splitter
-from swarmlet.api.ttrpc.server import UPLOAD_BYTES_MAX, Server
+from swarmlet.transport.ttrpc import frames
+from swarmlet.transport.ttrpc.blocking import CallFailed
+from swarmlet.transport.ttrpc.frames import Splitter
+from swarmlet.transport.ttrpc.server import UPLOAD_BYTES_MAX, Server
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import require
 from tests.sim.clock import run_virtually

@@ -11,13 +11,13 @@ from pathlib import Path
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import VersionTooOld
-from swarmlet.ca.atrest import SealingKey
 from swarmlet.ca.identity import FILE_NAME, Identity
+from swarmlet.ca.keyring import SealingKey
 from swarmlet.ca.unlockkey import InvalidUnlockKey
-from swarmlet.node import backupfile
-from swarmlet.node.disaster import restored_store
-from swarmlet.node.keys import ManagerKeys
-from swarmlet.node.statedir import Membership, StateDir
+from swarmlet.node.backup import file_format as backupfile
+from swarmlet.node.backup.recovery import restored_store
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.node.state.keys import ManagerKeys
 from tests.builders import NOW, a_cluster, a_node, a_service, make_store
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded
 from tests.fuzz.target import require

@@ -20,9 +20,9 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.raft.directory import LogDiverged, RaftFiles
-from swarmlet.raft.engine import DATA, LEADER, RaftSettings
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.snapshot import Snapshot, encoded
+from swarmlet.raft.state import DATA, LEADER, RaftSettings
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import Defect, require
 from tests.sim.clock import run_virtually

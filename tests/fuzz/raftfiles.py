@@ -14,10 +14,10 @@ import tempfile
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.ca.atrest import KeyRing, SealBroken, SealingKey
-from swarmlet.raft.engine import DATA, MEMBERSHIP, NOOP
-from swarmlet.raft.journal import Journal, JournalCorrupt
+from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotFile, decoded, encoded
+from swarmlet.raft.state import DATA, MEMBERSHIP, NOOP
+from swarmlet.raft.wal import Journal, JournalCorrupt
 from tests.fuzz.mutate import mutate_bytes
 from tests.fuzz.target import require
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc import frames
-from swarmlet.raft.engine import DATA, MEMBERSHIP
 from swarmlet.raft.snapshot import Snapshot
+from swarmlet.raft.state import DATA, MEMBERSHIP
+from swarmlet.transport.ttrpc import frames
 from tests.fuzz.localsocket import LocalSocket
 from tests.fuzz.mutate import pack
 from tests.fuzz.raft_stream import LEADS, MEMBERS, RaftStream, snapshot_pieces

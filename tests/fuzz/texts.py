@@ -13,17 +13,20 @@ from typing import ClassVar
 
 from google.protobuf.message import Message
 
-from swarmlet.api import dockerjson, pb
-from swarmlet.api.addresses import join_address, split_address
+from swarmlet.api import docker_json as dockerjson
+from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches, parse_constraints
 from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
-from swarmlet.cli import attachments, privileges, values
+from swarmlet.cli import values
+from swarmlet.cli.commands.service import flag_parsers as attachments
+from swarmlet.cli.commands.service import privileges
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.format_template import Template
-from swarmlet.network.splice import REPLAY_BYTES_MAX, is_replayable
+from swarmlet.cli.output.format_template import Template
+from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, is_replayable
 from swarmlet.registry.reference import ImageReference
+from swarmlet.transport.addresses import join_address, split_address
 from tests.builders import a_cluster, a_node, a_service, a_task
 from tests.fuzz.mutate import mutate_bytes, mutate_text
 from tests.fuzz.target import require

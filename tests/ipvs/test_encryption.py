@@ -19,10 +19,10 @@ import pytest_asyncio
 import yaml
 
 from swarmlet.api.networks import ENCRYPTION_OVERHEAD
-from swarmlet.network.kernel import xfrm
-from swarmlet.network.kernel.encryption import can_encrypt, spi_of
-from swarmlet.network.kernel.spec import EncryptionKeys, KeyUse, Repairs
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.netlink import xfrm
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.overlay.encryption import can_encrypt, spi_of
+from swarmlet.network.overlay_spec import EncryptionKeys, KeyUse, Repairs
 from tests.network.hosts import ANSWER_SECONDS_MAX, UDP, Client, Host, echo_request
 from tests.network.overlaying import VNI, Cluster, Container, Node, cluster
 

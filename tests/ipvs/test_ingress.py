@@ -10,15 +10,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmlet.network.balancer import ipvsnetlink
-from swarmlet.network.balancer.ipvsnetlink import IpvsSocket, PortService, idle_tcp_seconds
-from swarmlet.network.ingress import Ingress
-from swarmlet.network.kernel import ipvsports
-from swarmlet.network.kernel.ingressplace import INNER_END, Names
-from swarmlet.network.kernel.ipvsports import CHAIN, IPVS
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.nftports import NFTABLES
-from swarmlet.network.kernel.portbackend import Forward, PortBackend
+from swarmlet.network.ingress import ipvs as ipvsports
+from swarmlet.network.ingress.backend import Forward, PortBackend
+from swarmlet.network.ingress.ipvs import CHAIN, IPVS
+from swarmlet.network.ingress.namespace import INNER_END, Names
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.ingress.routing_mesh import Ingress
+from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink.ipvs import IpvsSocket, PortService, idle_tcp_seconds
+from swarmlet.network.netlink.namespaces import Namespace
 from tests.network.hosts import TCP, Client, again, segment
 from tests.network.mesh import Mesh
 from tests.network.test_ingress import (

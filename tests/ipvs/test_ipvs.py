@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.network.balancer import ipvsnetlink
-from swarmlet.network.balancer.base import Balancer, BalancerFailed
-from swarmlet.network.balancer.ipset import ADDRESSES, IpSet
-from swarmlet.network.balancer.iptables import Iptables
 from swarmlet.network.balancer.ipvs import CHAIN, IpvsBalancer, present_routes
-from swarmlet.network.balancer.ipvsnetlink import (
+from swarmlet.network.netfilter.iptables import Iptables
+from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
+from swarmlet.network.netlink.ipvs import (
     MASQUERADE,
     Command,
     IpvsSocket,
@@ -22,6 +21,7 @@ from swarmlet.network.balancer.ipvsnetlink import (
     Service,
     idle_tcp_seconds,
 )
+from swarmlet.network.virtual_services import Balancer, BalancerFailed
 from tests.network.balancing import OTHER_VIP, VIP, BalancerConformance, Bench
 from tests.network.hosts import ip, segment
 

@@ -12,7 +12,7 @@ import pytest
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.load import Load
+from swarmlet.lab.loadgen import Load
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 

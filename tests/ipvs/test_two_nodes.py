@@ -16,15 +16,15 @@ import pytest
 import pytest_asyncio
 
 from swarmlet.api import pb
-from swarmlet.api.words import word_of
-from swarmlet.network.balancer.base import VirtualService
+from swarmlet.api.enum_names import word_of
 from swarmlet.network.balancer.ipvs import IpvsBalancer
-from swarmlet.network.ingress import Ingress, IngressNetwork
-from swarmlet.network.kernel.ingressplace import Names
-from swarmlet.network.kernel.ipvsports import IPVS
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.portbackend import Forward
-from swarmlet.network.kernel.returnpaths import ReturnPaths
+from swarmlet.network.ingress.backend import Forward
+from swarmlet.network.ingress.ipvs import IPVS
+from swarmlet.network.ingress.namespace import Names
+from swarmlet.network.ingress.policy_routing import ReturnPaths
+from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.virtual_services import VirtualService
 from tests.network.hosts import TCP, UDP, Client, Host, again, ip_batch
 from tests.network.overlaying import NETWORK, Cluster, Container, Node, cluster
 

@@ -9,9 +9,9 @@ from ipaddress import IPv4Address
 import pytest
 
 from swarmlet.network.balancer.ipvs import IpvsBalancer
-from swarmlet.network.dns.answers import Responder
+from swarmlet.network.desired_state import Intended
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
-from swarmlet.network.intended import Intended
 from swarmlet.network.sandbox import Sandbox, Wanted
 from swarmlet.network.sandboxes import VipTraffic
 from swarmlet.network.traffic import AtAddress, Traffic

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from swarmlet.network.balancer.base import Address, Balancer, VirtualService
+from swarmlet.network.virtual_services import Address, Balancer, VirtualService
 from tests.network.hosts import SCTP, TCP, UDP, Client, Segment, again, give_up_soon, segment
 
 VIP = "10.99.0.100"

@@ -19,7 +19,7 @@ from itertools import count
 from pathlib import Path
 from typing import TypeVar
 
-from swarmlet.network.kernel.namespaces import Namespace
+from swarmlet.network.netlink.namespaces import Namespace
 
 ANSWER_SECONDS_MAX = 10.0
 PING_SECONDS_MAX, PINGS_MAX = 1.0, 3

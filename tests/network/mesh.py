@@ -19,15 +19,15 @@ from itertools import count
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.api.words import word_of
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.ingress import Ingress, IngressNetwork
-from swarmlet.network.intended import mac_of
-from swarmlet.network.kernel.ingressplace import Names
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.nftports import NFTABLES
-from swarmlet.network.kernel.portbackend import Forward, PortBackend
-from swarmlet.network.kernel.returnpaths import ReturnPaths
+from swarmlet.api.enum_names import word_of
+from swarmlet.network.desired_state import mac_of
+from swarmlet.network.ingress.backend import Forward, PortBackend
+from swarmlet.network.ingress.namespace import Names
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.ingress.policy_routing import ReturnPaths
+from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.hosts import TCP, UDP, Client, Host, Segment, delete_namespaces, ip_batch, segment
 
 NODES = ("one", "two")

@@ -14,9 +14,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.overlay import Overlays
-from swarmlet.network.kernel.spec import OverlayPeer, OverlaySpec, Repairs
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.overlay.overlays import Overlays
+from swarmlet.network.overlay_spec import OverlayPeer, OverlaySpec, Repairs
 from tests.network.hosts import Client, Host, Segment, ip, segment
 
 NETWORK = "net1"

@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts, roots
-from swarmlet.lab.load import Load
+from swarmlet.lab import hosts
+from swarmlet.lab import rootfs as roots
+from swarmlet.lab.loadgen import Load
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 

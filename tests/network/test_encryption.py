@@ -9,11 +9,11 @@ from ipaddress import IPv4Address
 import pytest
 
 from swarmlet.api.networks import WITHOUT_ENCRYPTION
-from swarmlet.network.kernel import namespaces, xfrm
-from swarmlet.network.kernel.encryption import can_encrypt
-from swarmlet.network.kernel.spec import EncryptionKeys, OverlayFailed
-from swarmlet.network.kernel.xfrm import NETLINK_XFRM, Policy
-from swarmlet.network.rtnetlink import RouteSocket
+from swarmlet.network.netlink import namespaces, xfrm
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.netlink.xfrm import NETLINK_XFRM, Policy
+from swarmlet.network.overlay.encryption import can_encrypt
+from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from tests.network.hosts import can_make_namespaces
 from tests.network.overlaying import NETWORK, Container, cluster, has_esp
 

@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network.balancer.libnftables import Nft
-from swarmlet.network.ingress import IngressNetwork
-from swarmlet.network.kernel.ingressplace import HOST_END, INNER_END
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.nftports import NFTABLES
-from swarmlet.network.kernel.portbackend import PortBackend
+from swarmlet.network.ingress.backend import PortBackend
+from swarmlet.network.ingress.namespace import HOST_END, INNER_END
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.ingress.routing_mesh import IngressNetwork
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.traffic import Traffic
 from tests.network.hosts import (
     ANSWER_SECONDS_MAX,

@@ -8,8 +8,8 @@ from ipaddress import IPv4Interface
 
 import pytest
 
-from swarmlet.network.kernel.isolation import TABLE, IptablesFilter, NftablesFilter, TargetPort
-from swarmlet.network.kernel.spec import mac_of
+from swarmlet.network.ingress.isolation import TABLE, IptablesFilter, NftablesFilter, TargetPort
+from swarmlet.network.overlay_spec import mac_of
 from tests.network.hosts import TCP, UDP, Client, again, can_make_namespaces, ip_batch, segment
 
 pytestmark = [

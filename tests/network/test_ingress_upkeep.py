@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.balancer.libnftables import Nft
-from swarmlet.network.ingress import Ingress, IngressNetwork, choose_backend
-from swarmlet.network.kernel import nftports
-from swarmlet.network.kernel.ingressplace import Names
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.nftports import NFTABLES
-from swarmlet.network.kernel.portbackend import Forward
+from swarmlet.network.ingress import nftables as nftports
+from swarmlet.network.ingress.backend import Forward
+from swarmlet.network.ingress.namespace import Names
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork, choose_backend
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.hosts import UDP, Client, again, can_make_namespaces, ip_batch, segment
 from tests.network.mesh import NODES, Mesh, serving_mesh
 

@@ -9,8 +9,8 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.balancer.ipset import ADDRESSES, PORTS, IpSet, Kind, Port
+from swarmlet.network.netlink.ipset import ADDRESSES, PORTS, IpSet, Kind, Port
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.hosts import TCP, UDP, Host, can_make_namespaces, segment
 
 pytestmark = [

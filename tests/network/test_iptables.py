@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.balancer.iptables import Iptables, Rules
+from swarmlet.network.netfilter.iptables import Iptables, Rules
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.hosts import UDP, Client, Host, can_make_namespaces, segment
 
 pytestmark = [

@@ -21,7 +21,7 @@ from dnslib import RCODE, RR, A, DNSRecord
 from swarmlet.api import networks
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
-from swarmlet.network.kernel.namespaces import Namespace
+from swarmlet.network.netlink.namespaces import Namespace
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from swarmlet.network.balancer import elements
-from swarmlet.network.balancer.base import Balancer, VirtualService
-from swarmlet.network.balancer.choice import choose_balancer
-from swarmlet.network.balancer.elements import Element, exchange
-from swarmlet.network.balancer.libnftables import Nft
+from swarmlet.network.balancer.factory import choose_balancer
 from swarmlet.network.balancer.nftables import TABLE, NftablesBalancer
-from swarmlet.network.balancer.ruletable import RuleTable
+from swarmlet.network.netfilter import nft_elements as elements
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netfilter.nft_elements import Element, exchange
+from swarmlet.network.netfilter.ruletable import RuleTable
+from swarmlet.network.virtual_services import Balancer, VirtualService
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
 from tests.network.hosts import ANSWER_SECONDS_MAX, again, can_make_namespaces, segment
 

@@ -18,10 +18,10 @@ import pytest
 
 from swarmlet.api.errors import NotFound
 from swarmlet.network.attachments import Joined
-from swarmlet.network.kernel.overlay import Overlays, can_overlay
-from swarmlet.network.kernel.spec import OverlayFailed, OverlaySpec, OverlayUnsupported, Repairs
-from swarmlet.network.replugging import plug_in_again
-from swarmlet.network.rtnetlink import Change, Refusal, RouteSocket
+from swarmlet.network.netlink.rtnetlink import Change, Refusal, RouteSocket
+from swarmlet.network.overlay.overlays import Overlays, can_overlay
+from swarmlet.network.overlay_spec import OverlayFailed, OverlaySpec, OverlayUnsupported, Repairs
+from swarmlet.network.reattach import plug_in_again
 from tests.network.hosts import UDP, Host, can_make_namespaces, ip
 from tests.network.overlaying import (
     NETWORK,
@@ -452,8 +452,8 @@ async def test_overlays_are_possible_here() -> None:
 async def test_without_root_it_is_said_what_is_missing(missing: str) -> None:
     script = (
         "import asyncio\n"
-        "from swarmlet.network.kernel.overlay import Overlays, can_overlay\n"
-        "from swarmlet.network.kernel.spec import OverlaySpec\n"
+        "from swarmlet.network.overlay.overlays import Overlays, can_overlay\n"
+        "from swarmlet.network.overlay_spec import OverlaySpec\n"
         "print(asyncio.run(can_overlay()))\n"
         "asyncio.run(Overlays('nobody').sync([OverlaySpec('net1', 4999)]))\n"
     )

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.network.kernel.namespaces import Namespace
-from swarmlet.network.kernel.spec import Repairs
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.overlay_spec import Repairs
 from tests.network.hosts import can_make_namespaces, ip
 from tests.network.overlaying import (
     NETWORK,

@@ -15,7 +15,7 @@ import pytest
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
-from tests import typed
+from tests import cli_runner as typed
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 

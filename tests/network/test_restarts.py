@@ -16,7 +16,7 @@ from benchmarks.mesh_updates import PUBLISHED, Mesh, mesh
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
-from swarmlet.lab.load import Outcome
+from swarmlet.lab.loadgen import Outcome
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]

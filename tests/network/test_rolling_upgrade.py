@@ -21,7 +21,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, hosts, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
-from swarmlet.lab.load import Load
+from swarmlet.lab.loadgen import Load
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 

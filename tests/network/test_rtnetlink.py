@@ -11,9 +11,10 @@ import pytest
 from pyroute2.netlink.rtnl import RTM_NEWNEIGH
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from swarmlet.network.kernel import entries, links, underlay
-from swarmlet.network.kernel.links import Link
-from swarmlet.network.rtnetlink import Change, RouteSocket, encode
+from swarmlet.network.netlink import fdb as entries
+from swarmlet.network.netlink import links, underlay
+from swarmlet.network.netlink.links import Link
+from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, encode
 from tests.network.hosts import Host, can_make_namespaces, segment
 
 pytestmark = [

@@ -10,11 +10,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.balancer.libnftables import Nft
-from swarmlet.network.balancer.ruletable import RuleTable
-from swarmlet.network.kernel import namespaces, nftports, returnpaths
-from swarmlet.network.kernel.portbackend import Forward
+from swarmlet.network.ingress import nftables as nftports
+from swarmlet.network.ingress import policy_routing as returnpaths
+from swarmlet.network.ingress.backend import Forward
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netfilter.ruletable import RuleTable
+from swarmlet.network.netlink import namespaces
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.hosts import Host, can_make_namespaces, segment
 
 pytestmark = [

@@ -17,15 +17,15 @@ import pytest
 from dnslib import DNSRecord
 
 from swarmlet.api.networks import ENGINE_RESOLVER
-from swarmlet.network.balancer.base import Address, Balancer, BalancerFailed
 from swarmlet.network.balancer.nftables import NftablesBalancer
-from swarmlet.network.dns.answers import Responder
+from swarmlet.network.desired_state import mac_of
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NameTable
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
-from swarmlet.network.intended import mac_of
-from swarmlet.network.kernel.namespaces import Namespace
+from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.sandbox import Sandbox, Wanted
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed
 from tests.network.hosts import can_make_namespaces, delete_namespaces, ip, ip_batch
 
 pytestmark = [

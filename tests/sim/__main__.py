@@ -84,7 +84,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--replay", metavar="FILE", type=Path, help="play a schedule that was kept")
     parser.add_argument("--history", metavar="FILE", type=Path, help="what happened in the last cluster seed")
     parser.add_argument(
-        "--without", metavar="NAME", action="append", default=[], help="a variant of tests.sim.naive"
+        "--without", metavar="NAME", action="append", default=[], help="a variant of tests.sim.mutants"
     )
     return parser.parse_args()
 

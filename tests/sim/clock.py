@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 from unittest import mock
 
-from swarmlet.raft.engine import EngineState
+from swarmlet.raft.state import EngineState
 
 R = TypeVar("R")
 

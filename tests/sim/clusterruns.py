@@ -16,8 +16,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.clusterworld import ZONES, ClusterWorld, run_in
-from tests.sim.ending import broken_promises, differences
 from tests.sim.engine import BAD_IMAGES
+from tests.sim.final_checks import broken_promises, differences
 from tests.sim.processes import Process
 from tests.sim.registers import Registers
 from tests.sim.schedule import Schedule, Step

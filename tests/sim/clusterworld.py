@@ -2,7 +2,7 @@
 
 `ClusterWorld` makes the hosts, forms the cluster and breaks and heals things; what is
 asked of the cluster comes from `users`, what must hold is judged by `judge` at every
-moment and by `ending` when everything is whole again.
+moment and by `final_checks` when everything is whole again.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA
-from swarmlet.control.initial import new_node, write_initial_cluster
-from swarmlet.manager.dispatcher.changeover import LARGE_NODES_MIN
-from swarmlet.raft.engine import RaftSettings
+from swarmlet.control.bootstrap import new_node, write_initial_cluster
+from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
+from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
 from tests.sim.engine import Engine
 from tests.sim.hosts import EPOCH, Daemon, Host, SimManager
-from tests.sim.judge import Judge
+from tests.sim.invariants import Judge
 from tests.sim.network import Network
 from tests.sim.processes import Process
 

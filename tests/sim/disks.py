@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from swarmlet.api import pb
-from swarmlet.raft.engine import MEMBERSHIP, NOOP
-from swarmlet.raft.journal import Entry, Journal
 from swarmlet.raft.snapshot import Snapshot, SnapshotFile, decoded, encoded
+from swarmlet.raft.state import MEMBERSHIP, NOOP
+from swarmlet.raft.wal import Entry, Journal
 
 
 @dataclass

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from swarmlet.api import pb
-from swarmlet.network.backends import DRAIN_SECONDS
+from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskResources
 from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime, _SimulatedTask

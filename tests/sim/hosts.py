@@ -20,26 +20,26 @@ from typing import Any, Protocol, cast
 import grpc.aio
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.leaderlink import LeaderLink
+from swarmlet.agent.manager_client import LeaderLink
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError
-from swarmlet.ca.authorize import Peer
-from swarmlet.ca.bootstrap import AGENT_PROTOCOL, RELAY_PROTOCOL
 from swarmlet.control.control import Control
-from swarmlet.control.forward import ForwardingControl
-from swarmlet.manager.agentcalls import AgentCalls
+from swarmlet.control.forwarding import ForwardingControl
+from swarmlet.manager.agent_rpc import AgentCalls
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.relay import Relay
-from swarmlet.manager.dispatcher.relayed import RelayedSessions
-from swarmlet.manager.dispatcher.stream import AgentStreams
+from swarmlet.manager.dispatcher.transports.relay import Relay
+from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
+from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.node.manager import Manager
 from swarmlet.node.membership import ManagerKeeper
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode, RaftStopped
+from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Store
+from swarmlet.transport.authorization import Peer
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL, RELAY_PROTOCOL
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.engine import Engine, RecordingProxy
 from tests.sim.leaderships import tell_of_leaderships
@@ -301,7 +301,7 @@ async def dialled(
     address: str,
     protocol: Callable[[], asyncio.Protocol],
 ) -> asyncio.BaseTransport:
-    """As `ca.peers.Dialer`, for a host's process."""
+    """As `transport.dialer.Dialer`, for a host's process."""
     return await dial(
         ground.network, client, address, wanted, protocol, lambda host: manager_on(ground, host).listener
     )

@@ -7,10 +7,10 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from swarmlet.raft.engine import RaftSettings
+from swarmlet.raft.state import RaftSettings
+from tests.sim.raft_final_checks import check, settle
 from tests.sim.raftworld import World
 from tests.sim.schedule import Schedule, Step
-from tests.sim.verdict import check, settle
 
 SECONDS = 14.0
 

@@ -20,8 +20,8 @@ from typing import cast
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import LEADER, RaftSettings
 from swarmlet.raft.node import RaftNode, RaftStopped
+from swarmlet.raft.state import LEADER, RaftSettings
 from tests.restoring import Whole
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.leaderships import tell_of_leaderships

@@ -11,10 +11,11 @@ from itertools import permutations
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.raft.carrier import restore_at_once
 from swarmlet.raft.core import Core
 from swarmlet.raft.directory import LogDiverged
-from swarmlet.raft.engine import (
+from swarmlet.raft.snapshot import SnapshotCorrupt
+from swarmlet.raft.snapshot_transfer import restore_at_once
+from swarmlet.raft.state import (
     DATA,
     LEADER,
     MEMBERSHIP,
@@ -24,7 +25,6 @@ from swarmlet.raft.engine import (
     RaftSettings,
     SnapshotTransfer,
 )
-from swarmlet.raft.snapshot import SnapshotCorrupt
 from tests.restoring import Whole
 from tests.sim.disks import Disk, DiskFiles, DiskSnapshotReader
 

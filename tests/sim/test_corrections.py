@@ -1,7 +1,7 @@
 """That a violation would be found if any single correction of the protocol were missing.
 
 `CORRECTIONS` names, for each defect of PySyncObj and each correction that `raft.core`
-lists, the variants of `naive` without it. That each variant violates something is shown
+lists, the variants of `mutants` without it. That each variant violates something is shown
 by its scenario, in `test_raft_scenarios` or `test_member_scenarios`, or by the search,
 here.
 """
@@ -17,7 +17,8 @@ import pytest
 import structlog
 
 from swarmlet.raft import core
-from tests.sim import naive, test_member_scenarios, test_raft_scenarios
+from tests.sim import mutants as naive
+from tests.sim import test_member_scenarios, test_raft_scenarios
 from tests.sim.search import play_seed
 
 pytestmark = pytest.mark.timeout(600)

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.dispatcher import HEARTBEAT_SECONDS
 from swarmlet.manager.dispatcher.liveness import MISSED_PERIODS, RETURN_SECONDS
-from tests.sim.stage import Stage, story
+from tests.sim.fixtures import Stage, story
 from tests.sim.users import a_spec
 
 # A timeout ends whatever runs at that moment, and a simulated node that dies of it is Down.

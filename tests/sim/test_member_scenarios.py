@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.raft.engine import LEADER, MEMBERSHIP, RaftSettings
-from tests.sim import naive
+from swarmlet.raft.state import LEADER, MEMBERSHIP, RaftSettings
+from tests.sim import mutants as naive
 from tests.sim.clock import run_virtually
 from tests.sim.disks import Disk
 from tests.sim.raftworld import World

@@ -17,12 +17,12 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.raft import leader
-from swarmlet.raft.engine import LEADER, RaftSettings
-from tests.sim import naive
+from swarmlet.raft.state import LEADER, RaftSettings
+from tests.sim import mutants as naive
 from tests.sim.clock import run_virtually
+from tests.sim.raft_final_checks import check, settle
 from tests.sim.raftworld import World
 from tests.sim.scripted import Group, scripted
-from tests.sim.verdict import check, settle
 
 Scenario = Callable[[], list[str]]
 ADD, REMOVE = pb.MembershipChange.ADD, pb.MembershipChange.REMOVE

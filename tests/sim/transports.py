@@ -103,7 +103,7 @@ async def dial(
     protocol: Callable[[], asyncio.Protocol],
     listener_on: Callable[[str], Listener],
 ) -> asyncio.BaseTransport:
-    """As `ca.peers.Dialer`. Raises Unavailable when nobody listens on the host."""
+    """As `transport.dialer.Dialer`. Raises Unavailable when nobody listens on the host."""
     await wait_for_connect(network, client, address)
     listener = listener_on(address)
     if wanted not in listener.accept:

@@ -18,7 +18,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from swarmlet.api.files import sync_directory
+from swarmlet.util.files import sync_directory
 
 SIZE_BYTES = 48 << 20
 _BALLAST = "ballast"

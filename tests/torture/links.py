@@ -11,7 +11,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from swarmlet.lab import cuts
+from swarmlet.lab import partitions as cuts
 from swarmlet.lab.layout import NodeLayout
 
 _DEPTH = 1

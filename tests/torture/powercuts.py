@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from tests.torture.reckoning import create_steady_service, reckon
+from tests.torture.final_checks import create_steady_service, reckon
 from tests.torture.rig import Rig, Settings, cut_power, rig
 from tests.torture.torture import Outcome
 

@@ -20,7 +20,8 @@ from time import monotonic
 from typing import TextIO
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, cuts, layout, processes
+from swarmlet.lab import cluster, layout, processes
+from swarmlet.lab import partitions as cuts
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.processes import log_tail
 from tests.torture import links

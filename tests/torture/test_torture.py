@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.torture.disks import DiskMissing
+from tests.torture.final_checks import check_registers
 from tests.torture.powercuts import lose_power
-from tests.torture.reckoning import check_registers
 from tests.torture.rig import Settings, rig
 
 CALM_SECONDS_MAX = 60.0

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 
 from tests.torture.faults import do_round, plan_round, possible_kinds
-from tests.torture.reckoning import create_steady_service, reckon
+from tests.torture.final_checks import create_steady_service, reckon
 from tests.torture.rig import Rig, Settings, can_cut, rig
 
 CLIENTS = 5

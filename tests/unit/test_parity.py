@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests import parity
 from tests.dockerclient import flags_of
+from tools import parity
 
 
 def test_the_document_says_what_the_commands_have() -> None:
     written = parity.DOCUMENT.read_text()
 
-    assert written == parity.document(), "run: python -m tests.parity"
+    assert written == parity.document(), "run: python -m tools.parity"
 
 
 @pytest.mark.parametrize("path", parity.FLAGS)

@@ -1,9 +1,9 @@
 """The controller that gives networks, services, tasks and nodes the resources that must be unique.
 
 Networks get a VXLAN id and subnets, services their ports and virtual IPs, tasks an address on each of their
-networks. Tasks then go from NEW to PENDING (`readiness`), most of them already when they are created. If
+networks. Tasks then go from NEW to PENDING (`requirements`), most of them already when they are created. If
 something cannot be allocated, the tasks that wait for it say why. Addresses are free again when their task
-has ended or is gone. Nodes get their shares of attachable networks, see `shares`.
+has ended or is gone. Nodes get their shares of attachable networks, see `address_blocks`.
 
 Keys are pairs of a kind and an id: "service", "network" (one to allocate), "users" (of a network that can be
 used from now on), "room" (a network that lost a user), "shares" (of a network, for nodes that lack theirs, or
@@ -19,9 +19,10 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.allocator import AllocationError, addresses, shares
+from swarmlet.manager.allocator import AllocationError, addresses
+from swarmlet.manager.allocator import address_blocks as shares
 from swarmlet.manager.allocator.ports import assigned_ports, has_ports
-from swarmlet.manager.allocator.readiness import (
+from swarmlet.manager.allocator.requirements import (
     check_networks,
     check_virtual_ips,
     is_allocated,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.publishing import routed_ports
+from swarmlet.api.port_targets import routed_ports
 from swarmlet.manager.allocator import AllocationError
 
 DYNAMIC_PORTS = range(30000, 32768)

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 
 from swarmlet.api import networks, pb
 from swarmlet.api.networks import IPNetwork
-from swarmlet.control.network_spec import POOL_OVERLAPS
+from swarmlet.control.validation.network_spec import POOL_OVERLAPS
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.pools import first_address, free_subnet
 

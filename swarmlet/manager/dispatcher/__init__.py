@@ -1,6 +1,6 @@
 """Streams to each agent the tasks that it must run, and receives their statuses.
 
 `Dispatcher` is the entry point; the node runs it while this manager leads. `manager.grpc` and, in large
-swarms, `stream` connect it to the network. It writes only what agents report, and which nodes are down: the
-controllers decide what should run.
+swarms, `transports.stream` connect it to the network. It writes only what agents report, and which nodes are
+down: the controllers decide what should run.
 """

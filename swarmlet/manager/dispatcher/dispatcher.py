@@ -1,8 +1,8 @@
 """The dispatcher: agents' sessions on one side, the store on the other.
 
 The node runs `Dispatcher.run` while this manager leads; `open` begins one agent's session,
-however its messages come (`stream`, `mailbox`, `relayed`). One watch of the
-store marks what changed in the sessions concerned, so the cost of a change does not
+however its messages come (`transports.stream`, `transports.grpc_session`, `transports.relay_server`). One
+watch of the store marks what changed in the sessions concerned, so the cost of a change does not
 depend on how many nodes or tasks there are.
 """
 
@@ -27,23 +27,26 @@ import structlog
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
-from swarmlet.api.histogram import Histogram
 from swarmlet.api.pb import TaskState
 from swarmlet.ca import rotation
-from swarmlet.manager.dispatcher import changeover, claims, facts, guests
-from swarmlet.manager.dispatcher.addresses import NodeAddresses
+from swarmlet.manager.dispatcher import transport_switch as changeover
+from swarmlet.manager.dispatcher import validation as claims
+from swarmlet.manager.dispatcher.assignments import change_filters as facts
+from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpointTable
+from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, takes_connections
+from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
+from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
 from swarmlet.manager.dispatcher.draining import DrainingTasks
-from swarmlet.manager.dispatcher.endpoints import endpoint_facts, takes_connections
-from swarmlet.manager.dispatcher.endpointtable import ClusterEndpointTable
-from swarmlet.manager.dispatcher.figures import TaskFigures
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
+from swarmlet.manager.dispatcher.metrics import TaskFigures
 from swarmlet.manager.dispatcher.session import Outlet, Session, begun
 from swarmlet.manager.dispatcher.sessions import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
-from swarmlet.manager.dispatcher.surroundings import ShownNetworks
 from swarmlet.manager.usage import INTERVAL_MAX, UsageBook, interval_of
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.util.histogram import Histogram
 
 HEARTBEAT_SECONDS = 1.0
 HEARTBEAT_SECONDS_MAX = 5.0

@@ -3,7 +3,7 @@
 Made and fed by the dispatcher; holds no state that outlives the stream. Nothing is queued: the dispatcher
 marks what changed, and messages are made from the store when the outlet can take them. So a slow agent costs
 no memory and gets the current state. Messages for many agents are made and serialised once, see
-`surroundings`.
+`assignments.networks`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import structlog
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
-from swarmlet.manager.dispatcher.surroundings import Source as SurroundingsSource
-from swarmlet.manager.dispatcher.surroundings import Surroundings, TooOld
-from swarmlet.store.pacer import Pacer
+from swarmlet.manager.dispatcher.assignments.networks import Source as SurroundingsSource
+from swarmlet.manager.dispatcher.assignments.networks import Surroundings, TooOld
+from swarmlet.store.time_slicer import Pacer
 
 VERSIONS_UNCONFIRMED_MAX = 10_000
 """How many versions that an agent has not confirmed are remembered; older ones count with the next."""

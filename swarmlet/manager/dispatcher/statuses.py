@@ -18,11 +18,11 @@ from typing import TypeGuard
 import structlog
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.background import Background
 from swarmlet.api.errors import SwarmletError, Unavailable
-from swarmlet.api.histogram import SIZES, Histogram
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.store.store import Store, Transaction
+from swarmlet.util.histogram import SIZES, Histogram
+from swarmlet.util.task_set import Background
 
 BATCH_SECONDS = 0.025
 """How long reports are collected."""

@@ -2,6 +2,6 @@
 
 `services` and `jobs` have the controllers of services; `reaper` deletes old tasks. `slot`
 decides about one slot, `rollout` about the order among slots, `restart` whether a task that ended is followed
-by another, `schedule` when a job runs. Nothing here talks to a node: this package creates tasks and sets
+by another, `cron` when a job runs. Nothing here talks to a node: this package creates tasks and sets
 their desired states, and the scheduler and the agents do the rest.
 """

@@ -17,10 +17,10 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import is_job, runs_of, schedule_of
 from swarmlet.api.taskstate import has_completed, is_occupying, is_terminal, is_wanted_up
+from swarmlet.manager.orchestrator.context import Situation, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.cron import plan_schedule
 from swarmlet.manager.orchestrator.restart import may_follow
-from swarmlet.manager.orchestrator.schedule import plan_schedule
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
-from swarmlet.manager.orchestrator.situation import Situation, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, takes_tasks, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit

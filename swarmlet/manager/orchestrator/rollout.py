@@ -18,10 +18,10 @@ from enum import Enum, auto
 from swarmlet.api import pb
 from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.manager.orchestrator.context import SETTLE, Situation, SlotTasks
+from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
-from swarmlet.manager.orchestrator.situation import SETTLE, Situation, SlotTasks
 from swarmlet.manager.orchestrator.slot import replace
-from swarmlet.manager.orchestrator.takeover import may_be_joined
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     age_order,
@@ -204,7 +204,7 @@ def _go_on(s: Situation, judged: list[_Slot], plan: Plan) -> None:
             busy += 1
             plan.look_again_at(slot.reached_at + pause)
         elif slot.replaced and waiting:
-            # If no other slot waits for its turn, the old task stays longer: see `takeover.OVERLAP_MAX`.
+            # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
             plan.edits.append(stop(slot.replaced.id, s.now))
     limit = config.parallelism or len(judged)
     for slot, _ in zip(waiting, range(limit - busy), strict=False):

@@ -15,10 +15,10 @@ from itertools import count, islice
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_occupying, is_terminal, is_wanted_up
+from swarmlet.manager.orchestrator.context import Situation, SlotTasks, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
-from swarmlet.manager.orchestrator.situation import Situation, SlotTasks, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.slot import fill, plan_slot
-from swarmlet.manager.orchestrator.takeover import count_takeovers
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.store.tables import Tables, data_of, slot_key

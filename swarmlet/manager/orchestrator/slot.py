@@ -2,7 +2,7 @@
 to leave its node, when a task that was prepared ahead may run.
 
 A slot is a number (replicated) or a node (global). It has at most one task that is
-wanted up, or two while a new one takes over from the old (`takeover`). Called by
+wanted up, or two while a new one takes over from the old (`replacement`). Called by
 the service planners; says nothing about how many slots there are, nor about the order
 of an update (`rollout`).
 """
@@ -16,9 +16,10 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_occupying, is_wanted_up
-from swarmlet.manager.orchestrator import restart, sharing
-from swarmlet.manager.orchestrator.situation import Situation, SlotTasks
-from swarmlet.manager.orchestrator.takeover import goes_on, may_be_joined, pair_of
+from swarmlet.manager.orchestrator import exclusive_resources as sharing
+from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.context import Situation, SlotTasks
+from swarmlet.manager.orchestrator.replacement import goes_on, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,

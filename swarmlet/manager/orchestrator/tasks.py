@@ -18,7 +18,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.taskstate import MISPLACED, is_terminal, is_wanted_up
 from swarmlet.manager.allocator import AllocationError
-from swarmlet.manager.allocator.readiness import is_allocated, make_ready
+from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import slot_key

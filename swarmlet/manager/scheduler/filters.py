@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from swarmlet.api import networks, pb
 from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.words import word_of
 from swarmlet.manager.scheduler.generic import wanted_by
-from swarmlet.manager.scheduler.ledger import NodeAccount, host_ports
+from swarmlet.manager.scheduler.node_set import NodeAccount, host_ports
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
 _STANDINGS = {

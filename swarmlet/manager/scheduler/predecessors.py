@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_to_run, is_wanted_up
 from swarmlet.api.volumes import local_mounts
-from swarmlet.manager.orchestrator.sharing import exclude_each_other, is_exclusive
+from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.tasks import age_order
 from swarmlet.store.tables import Tables, slot_key
 

@@ -18,11 +18,11 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.taskstate import is_running, is_wanted_up
-from swarmlet.manager.orchestrator.situation import PAUSED, UPDATING
+from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.ledger import Ledger
+from swarmlet.manager.scheduler.node_set import Ledger
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

@@ -13,14 +13,13 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
-from swarmlet.api.quantities import format_duration
 from swarmlet.api.taskstate import is_occupying, is_wanted_up
 from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
-from swarmlet.manager.scheduler.ledger import Booking, Ledger, NodeAccount
+from swarmlet.manager.scheduler.node_set import Booking, Ledger, NodeAccount
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     home_of,
@@ -33,6 +32,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import claimed_keys, placement_of
 from swarmlet.store.watch import Change
+from swarmlet.util.quantities import format_duration
 
 KEY = "schedule"
 ASSIGNED_MESSAGE = "scheduler assigned task to node"

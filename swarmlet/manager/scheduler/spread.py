@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.volumes import volume_names
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.ledger import Booking, NodeAccount
+from swarmlet.manager.scheduler.node_set import Booking, NodeAccount
 
 _ANY_NODE = pb.Node()
 

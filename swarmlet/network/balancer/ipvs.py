@@ -28,13 +28,14 @@ import structlog
 from pyroute2 import IPRoute
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.balancer import flows, ipvsnetlink
-from swarmlet.network.balancer.base import Address, BalancerFailed, VirtualService
-from swarmlet.network.balancer.ipset import ADDRESSES, IpSet
-from swarmlet.network.balancer.iptables import Iptables, Rules
-from swarmlet.network.balancer.ipvsnetlink import MASQUERADE, SCHEDULER, IpvsSocket, Listed, changes_of
-from swarmlet.network.balancer.refusals import netlink
+from swarmlet.network.netfilter.iptables import Iptables, Rules
+from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
+from swarmlet.network.netlink.ipvs import MASQUERADE, SCHEDULER, IpvsSocket, Listed, changes_of
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, BalancerFailed, VirtualService
 
 CHAIN = "SWARMLET"
 """Also the name of the set."""
@@ -63,7 +64,7 @@ Kernel = Mapping[int, Listed]
 
 
 class IpvsBalancer:
-    """Implements `base.Balancer` for IPv4 addresses; `DualStack` adds IPv6."""
+    """Implements `network.virtual_services.Balancer` for IPv4 addresses; `DualStack` adds IPv6."""
 
     name = "ipvs"
 

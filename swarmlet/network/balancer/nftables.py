@@ -20,12 +20,12 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.balancer import flows
-from swarmlet.network.balancer.base import Address, DualStack, VirtualService
-from swarmlet.network.balancer.elements import is_led_to
-from swarmlet.network.balancer.libnftables import Nft
-from swarmlet.network.balancer.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netfilter.nft_elements import is_led_to
+from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
+from swarmlet.network.netlink import conntrack as flows
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, DualStack, VirtualService
 
 TABLE = "swarmlet"
 PROTOCOLS = "{ tcp, udp, sctp }"
@@ -63,7 +63,7 @@ add rule {table} refuse {to} @unserved meta l4proto != {family.pings} reject
 
 
 class NftablesBalancer(DualStack):
-    """Implements `base.Balancer` for both families."""
+    """Implements `network.virtual_services.Balancer` for both families."""
 
     def __init__(self) -> None:
         """Raises FailedPrecondition without the nftables library."""
@@ -72,7 +72,7 @@ class NftablesBalancer(DualStack):
 
 
 class NftablesOfFamily:
-    """Implements `base.Balancer` for the addresses of one family."""
+    """Implements `network.virtual_services.Balancer` for the addresses of one family."""
 
     name = "nftables"
 

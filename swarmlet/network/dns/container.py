@@ -13,13 +13,13 @@ import structlog
 
 from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
-from swarmlet.network.balancer import flows
-from swarmlet.network.balancer.base import Address
-from swarmlet.network.balancer.libnftables import Nft
-from swarmlet.network.dns.answers import Responder
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.server import DnsServer
 from swarmlet.network.dns.upstream import Nameserver, Upstream
-from swarmlet.network.kernel.namespaces import Namespace
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.virtual_services import Address
 
 _PORT = 53
 _IP_FREEBIND = 15

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from swarmlet.network.balancer.base import Address
+from swarmlet.network.virtual_services import Address
 
 TASKS_PREFIX = "tasks."
 

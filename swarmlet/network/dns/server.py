@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
-from swarmlet.api.background import Background
-from swarmlet.network.balancer.base import Address
-from swarmlet.network.dns.answers import TCP_BYTES_MAX, Ask, Responder
+from swarmlet.network.dns.responder import TCP_BYTES_MAX, Ask, Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream
+from swarmlet.network.virtual_services import Address
+from swarmlet.util.task_set import Background
 
 TCP_CLIENTS_MAX = 16
 TCP_IDLE_SECONDS = 10.0

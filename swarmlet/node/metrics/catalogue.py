@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 
-from swarmlet.api.histogram import Histogram
+from swarmlet.util.histogram import Histogram
 
 
 class Kind(Enum):

@@ -9,8 +9,8 @@ from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector,
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-from swarmlet.api.histogram import Histogram
 from swarmlet.node.metrics.catalogue import Kind, Metric, Sheet
+from swarmlet.util.histogram import Histogram
 
 _PROCESS = CollectorRegistry()
 for _collector in (ProcessCollector, PlatformCollector, GCCollector):

@@ -6,9 +6,9 @@ import asyncio
 import time
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_wanted, is_wanted_up
-from swarmlet.api.words import by_word, word_of
-from swarmlet.control.services import service_status
+from swarmlet.control.resources.services import service_status
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.scheduler.filters import REASONS, reason_of

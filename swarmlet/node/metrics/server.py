@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Protocol
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import join_address, split_address
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.node.metrics.values import measured
+from swarmlet.transport.addresses import join_address, split_address
 
 if TYPE_CHECKING:
     from aiohttp import web

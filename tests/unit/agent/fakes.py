@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.journal import FileJournal, TableMemory, TaskJournal
 from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.task_store import FileJournal, TableMemory, TaskJournal
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState

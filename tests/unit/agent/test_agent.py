@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.agent import agent as agents
 from swarmlet.agent import readiness
-from swarmlet.agent.journal import FileJournal
+from swarmlet.agent.task_store import FileJournal
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, NotLeader, Unavailable
 from swarmlet.network.table import EndpointTable

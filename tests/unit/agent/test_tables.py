@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.agent.journal import TableFile
+from swarmlet.agent.task_store import TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.network.table import EndpointTable

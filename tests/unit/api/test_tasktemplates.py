@@ -4,8 +4,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.gotemplate import Fields
 from swarmlet.api.tasktemplates import context_for, expand, expand_container_spec
+from swarmlet.util.gotemplate.template import Fields
 from tests.unit.runtime.builders import make_task
 
 

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from swarmlet.api import errors, pb
 from swarmlet.ca import tokens
-from swarmlet.ca.bootstrap import (
+from swarmlet.ca.identity import Identity
+from swarmlet.transport.bootstrap import (
     BootstrapServer,
 )
-from swarmlet.ca.identity import Identity
 from tests.unit.ca.builders import CLUSTER_ID, Cluster
 
 CLUSTER = Cluster()

@@ -11,9 +11,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from swarmlet.ca.authorize import Peer, RoleInterceptor, peer_of
-from swarmlet.ca.credentials import SERVER_OPTIONS, server_credentials
 from swarmlet.ca.identity import Identity
+from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
+from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, server_credentials
 from tests.unit.ca.builders import CLUSTER_ID
 
 # One method of each kind of call, and one that no table names.

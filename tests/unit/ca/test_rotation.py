@@ -16,11 +16,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca import rotation, tokens
-from swarmlet.ca.bootstrap import BootstrapServer, join
-from swarmlet.ca.credentials import channel
+from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.identity import Identity, new_key_and_csr
-from swarmlet.ca.provided import provided_root
 from swarmlet.ca.root import MANAGER_NAME, RootCA, SigningKey, split_certificates
+from swarmlet.transport.bootstrap import BootstrapServer, join
+from swarmlet.transport.grpc_credentials import channel
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER
 from tests.unit.ca.roots import ecdsa, pem_of, root_of, rsa_key
 from tests.unit.ca.served import RENEW, call, serving

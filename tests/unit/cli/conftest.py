@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.cli import convergence
+from swarmlet.cli.wait import convergence
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served

@@ -15,7 +15,6 @@ import grpc.aio
 from click.testing import CliRunner, Result
 
 from swarmlet.api import pb
-from swarmlet.api.ttrpc.server import Server
 from swarmlet.api.v1.control_pb2_grpc import (
     CommandsServicer,
     ControlServicer,
@@ -26,6 +25,7 @@ from swarmlet.api.v1.control_pb2_grpc import (
 )
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER
 from swarmlet.cli.root import cli
+from swarmlet.transport.ttrpc.server import Server
 
 SERVICE_ID = "svc0000000000000000000000"
 NETWORK_ID = "net0000000000000000000000"

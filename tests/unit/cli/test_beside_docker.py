@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from swarmlet.api import dockerjson, pb
+from swarmlet.api import docker_json as dockerjson
+from swarmlet.api import pb
 from swarmlet.cli.root import cli
 from tests.dockerclient import DOCKER, Recorder, client_version, flags_of, recording
 from tests.unit.cli.docker_flags import CONTAINER, CREATED, HEALTH, NOT_IN_THE_SPEC, OBJECTS, ROLLOUT

@@ -148,7 +148,13 @@ def shell_environment(socket: Path, completed: str) -> dict[str, str]:
 
 LATE = (
     *("grpc", "rich", "cryptography", "asyncio", "docker", "aiohttp", "requests", "yaml", "ssl", "_hashlib"),
-    *("dataclasses", "decimal", "csv", "swarmlet.api.gotemplate", "swarmlet.cli.service_flags"),
+    *(
+        "dataclasses",
+        "decimal",
+        "csv",
+        "swarmlet.util.gotemplate.template",
+        "swarmlet.cli.commands.service.flags",
+    ),
 )
 """What the commands that are typed most, and the tabulator key, do not wait for."""
 
@@ -261,7 +267,7 @@ main()
     "imported",
     [
         *("swarmlet.cli", "swarmlet.cli.delegation", "click"),
-        *("swarmlet.cli.service", "google.protobuf.descriptor", "swarmlet.cli.client"),
+        *("swarmlet.cli.commands.service.group", "google.protobuf.descriptor", "swarmlet.cli.client"),
     ],
 )
 def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import pytest
 
 from swarmlet.store.tables import StoredObject
-from tests import parity
 from tests.builders import a_config, a_network, a_secret
 from tests.unit.cli.cluster import Cluster
 from tests.unit.cli.docker_flags import CREATED, NOT_IN_THE_SPEC, OBJECTS
+from tools import parity
 
 CREATIONS = {
     "service create": [f"--detach {text} nginx" for text in CREATED],

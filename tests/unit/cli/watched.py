@@ -5,10 +5,10 @@ from __future__ import annotations
 import io
 
 from swarmlet.api import pb
-from swarmlet.cli.convergence import Convergence
-from swarmlet.cli.patience import Patience
-from swarmlet.cli.screen import PlainDisplay
-from swarmlet.cli.task_progress import OneService
+from swarmlet.cli.output.screen import PlainDisplay
+from swarmlet.cli.wait.convergence import Convergence
+from swarmlet.cli.wait.task_progress import OneService
+from swarmlet.cli.wait.timeout import Patience
 from tests.unit.cli.fakes import SERVICE_ID, seen
 
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.compose.document import ComposeError
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
+from swarmlet.compose.yaml_loader import ComposeError
 from tests.unit.compose.projects import a_project
 
 KNOWN = {"FULL": "value", "EMPTY": ""}

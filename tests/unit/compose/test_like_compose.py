@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.compose import envfile
-from swarmlet.compose.document import ComposeError
+from swarmlet.compose.yaml_loader import ComposeError
 from tests.unit.compose.projects import a_project
 
 

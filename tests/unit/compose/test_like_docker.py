@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
-from swarmlet.api.dockerjson import from_docker, to_docker
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.project import Project, Source, read
 from tests.dockerclient import DOCKER, Recorder, client_version, docker_says, recording

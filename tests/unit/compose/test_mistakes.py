@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.compose.document import ComposeError
+from swarmlet.compose.yaml_loader import ComposeError
 from tests.unit.compose.projects import a_project, a_stack
 
 EVERY_KEY = """

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.compose import envfile, kinds, project, service, syntax
+from swarmlet.compose import envfile, project, service, syntax
+from swarmlet.compose import field_types as kinds
 from tests.unit.compose.projects import a_project
 
 

@@ -14,7 +14,7 @@ import grpc.aio
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable
 from swarmlet.control.control import Control
-from swarmlet.control.forward import ForwardingControl
+from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.logs import LogSubject

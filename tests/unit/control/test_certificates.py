@@ -15,7 +15,7 @@ from swarmlet.ca.identity import new_key_and_csr, subject_of
 from swarmlet.ca.root import role_version_of
 from tests.builders import NOW, LocalProposer, make_store
 from tests.unit.control.fakes import drop
-from tests.unit.control.office import Office, an_office
+from tests.unit.control.fixtures import Office, an_office
 
 
 def leaf(certificate_pem: bytes) -> x509.Certificate:
@@ -173,7 +173,7 @@ async def test_a_demoted_manager_is_certified_as_one_until_it_has_no_vote(
     office = await an_office()
     node_id = await office.joined()
 
-    monkeypatch.setattr("tests.unit.control.office.MANAGERS", [pb.ManagerAddress(node_id=node_id)])
+    monkeypatch.setattr("tests.unit.control.fixtures.MANAGERS", [pb.ManagerAddress(node_id=node_id)])
     answer = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
     assert answer.role == subject_of(leaf(answer.certificate_pem))[1] == pb.NODE_ROLE_MANAGER
 

@@ -13,8 +13,8 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, split_certificates
 from swarmlet.ca.tokens import parse
+from swarmlet.control.bootstrap import write_initial_cluster
 from swarmlet.control.certificates import CertificateAuthority
-from swarmlet.control.initial import write_initial_cluster
 from tests.builders import NOW
 from tests.unit.ca.roots import ecdsa, pem_of, public_key_bytes, root_of
 from tests.unit.control.fakes import Desk, make_desk

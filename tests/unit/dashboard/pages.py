@@ -16,9 +16,9 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api import pb
 from swarmlet.dashboard.application import make_application
-from swarmlet.dashboard.asked import PARTS
 from swarmlet.dashboard.assets import Assets
-from swarmlet.dashboard.doorkeeper import Doorkeeper
+from swarmlet.dashboard.auth import Doorkeeper
+from swarmlet.dashboard.request_context import PARTS
 from swarmlet.store.tables import StoredObject
 from tests.unit.control.fakes import Desk, make_desk
 from tests.unit.engineapi.api import FakeNode

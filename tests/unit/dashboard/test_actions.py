@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control import doors
+from swarmlet.control import frontend as doors
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_network, a_node, a_service, a_task
 from tests.unit.dashboard.pages import Pages, the_pages

@@ -9,8 +9,9 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.dashboard import feed, tab
-from swarmlet.dashboard.picture import Picture
+from swarmlet.dashboard import feed
+from swarmlet.dashboard import websocket as tab
+from swarmlet.dashboard.view_model import Picture
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
 from tests.unit.control.fakes import scaled, updated, with_image

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.dashboard.picture import NO_STANDING
 from swarmlet.dashboard.problems import (
     CRITICAL,
     WARNING,
@@ -18,6 +17,7 @@ from swarmlet.dashboard.problems import (
     service_problem,
 )
 from swarmlet.dashboard.rows import node_row, service_row, task_row
+from swarmlet.dashboard.view_model import NO_STANDING
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 
 NOW_SECONDS = NOW.timestamp()

@@ -12,7 +12,7 @@ import yaml
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.dashboard import dependencies, stacks, worker
-from swarmlet.dashboard.asked import PARTS
+from swarmlet.dashboard.request_context import PARTS
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.dashboard import pages as dashboard
 from tests.unit.dashboard.pages import Pages

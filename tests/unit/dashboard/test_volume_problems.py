@@ -3,7 +3,7 @@
 import json
 
 from swarmlet.api import pb
-from swarmlet.dashboard.picture import NO_STANDING, Picture
+from swarmlet.dashboard.view_model import NO_STANDING, Picture
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
 

@@ -12,8 +12,8 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api import pb
-from swarmlet.control.absent import WORKER, AbsentControl
 from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.control.not_manager import WORKER, AbsentControl
 from swarmlet.engineapi.application import make_application
 from swarmlet.store.tables import StoredObject
 from tests.unit.control.fakes import Desk, make_desk

@@ -16,7 +16,7 @@ import pytest
 
 from swarmlet.engineapi import events
 from swarmlet.engineapi.engine import Engine
-from swarmlet.runtime import docker_connection
+from swarmlet.runtime.docker.api import connection as docker_connection
 from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_network, a_node, a_service
 from tests.mockengine import MockEngine, Request, mock_engine

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarmlet.engineapi.asked import BODY_BYTES_MAX
+from swarmlet.engineapi.params import BODY_BYTES_MAX
 from tests.builders import a_node, a_service
 from tests.unit.engineapi.api import an_api
 

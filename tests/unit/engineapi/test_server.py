@@ -15,8 +15,8 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.node.sockets import docker_socket_beside, open_socket
-from swarmlet.runtime.docker_connection import EngineUnusable, agreed_version
+from swarmlet.node.sockets.local import docker_socket_beside, open_socket
+from swarmlet.runtime.docker.api.connection import EngineUnusable, agreed_version
 from tests.builders import a_service
 from tests.unit.control.fakes import make_desk
 from tests.unit.engineapi.api import FakeNode

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control import doors
+from swarmlet.control import frontend as doors
 from swarmlet.engineapi import tasks
-from swarmlet.engineapi.unsaid import keep_unsaid
+from swarmlet.engineapi.preserve_fields import keep_unsaid
 from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_job, a_node, a_service, a_task

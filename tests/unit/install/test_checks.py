@@ -14,7 +14,7 @@ from swarmlet.install.host import DaemonFlags
 from swarmlet.install.services import Systemd
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.runtimes import decide, sentence
-from swarmlet.runtime.docker import DockerRuntime
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.mockengine import mock_engine
 
 FLAGS = DaemonFlags((), Path("/run/swarmlet/swarmlet.sock"), "", "swarmlet", Path("/state"), "auto", "")

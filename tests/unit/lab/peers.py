@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.lab import cuts, processes
+from swarmlet.lab import partitions as cuts
+from swarmlet.lab import processes
 
 LAB = f"unit{os.getpid()}"
 """Of this process: others test labs at the same time."""

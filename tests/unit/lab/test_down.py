@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.lab import cluster, layout
-from swarmlet.runtime import memory_notes
+from swarmlet.runtime import tmpfs_owner as memory_notes
 from swarmlet.runtime.base import TaskResources
 from swarmlet.runtime.task_files import TaskFiles
 from tests.builders import a_secret, an_id

@@ -14,9 +14,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.manager import reconcile
 from swarmlet.manager.reconcile import Key, Plan, ReconcileLoop
-from swarmlet.store.pacer import Pacer
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
+from swarmlet.store.time_slicer import Pacer
 from swarmlet.store.watch import Change
 from tests.builders import a_node, a_service, make_store
 from tests.sim.clock import VirtualLoop, run_virtually

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import nfct_msg
 
-from swarmlet.network.balancer import flows
-from swarmlet.network.rtnetlink import Change, Refusal, decode, encode, nested
+from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink.rtnetlink import Change, Refusal, decode, encode, nested
 
 CLIENT, CLIENT6 = "192.0.2.7", "2001:db8::7"
 

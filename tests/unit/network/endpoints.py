@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import networks, pb
-from swarmlet.network.intended import Intended, Reader
+from swarmlet.network.desired_state import Intended, Reader
 from swarmlet.network.table import EndpointTable
 
 

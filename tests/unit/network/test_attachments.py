@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.files import replace_file
 from swarmlet.network import attachments
 from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.util.files import replace_file
 
 LONG_SECONDS = 0.2
 

@@ -13,12 +13,12 @@ from dnslib import DNSRecord
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network import sandboxes
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.kernel.spec import EncryptionKeys, OverlayFailed
-from swarmlet.network.plane import KernelPlane
+from swarmlet.network.dataplane import KernelPlane
+from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
+from swarmlet.network.virtual_services import BalancerFailed
 from tests.unit.network.endpoints import make_network, make_service
-from tests.unit.network.kernelnode import ADDRESS, Container, Node, damaged, joined, make_table, node, until
+from tests.unit.network.overlaynode import ADDRESS, Container, Node, damaged, joined, make_table, node, until
 
 __all__ = ["node"]
 

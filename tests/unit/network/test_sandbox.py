@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from swarmlet.network import sandbox
-from swarmlet.network.dns.answers import Responder
+from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.sandbox import Sandbox, Wanted
-from tests.unit.network.kernelnode import Container
+from tests.unit.network.overlaynode import Container
 
 NODES = [IPv4Address("10.0.1.201"), IPv4Address("10.0.1.202")]
 

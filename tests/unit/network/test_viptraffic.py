@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import cast
 
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.network.balancer.base import Address, BalancerFailed
 from swarmlet.network.sandbox import Sandbox
 from swarmlet.network.sandboxes import VipTraffic
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import AtAddress, Traffic
+from swarmlet.network.virtual_services import Address, BalancerFailed
 from tests.unit.network.endpoints import make_network, make_service, read
 
 VIP = IPv4Address("10.0.1.2")

@@ -8,15 +8,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.ca.atrest import KeyRing
 from swarmlet.ca.identity import Identity, new_key_and_csr
+from swarmlet.ca.keyring import KeyRing
 from swarmlet.ca.root import RootCA
-from swarmlet.node.keys import ManagerKeys
-from swarmlet.node.statedir import Membership, StateDir
-from swarmlet.node.vault import Vault
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.node.state.keys import ManagerKeys
+from swarmlet.node.state.keystore import Vault
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import DATA
 from swarmlet.raft.node import bootstrap
+from swarmlet.raft.state import DATA
 from swarmlet.store.tables import StoredObject, wrap
 from tests.builders import a_cluster, a_node, a_service, a_task
 

@@ -11,7 +11,7 @@ import pytest
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.node.advertise import advertise_address, at_its_address
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.statedir import Membership
+from swarmlet.node.state.directory import Membership
 
 BEFORE = Membership("node", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", "10.0.0.2:2377"))
 

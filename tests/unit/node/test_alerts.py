@@ -21,7 +21,7 @@ from swarmlet.node.metrics.exposition import exposition
 from swarmlet.node.metrics.managers import tell_cluster
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_node, a_service, a_task, make_store
-from tests.unit.dispatcher.fakes import leading
+from tests.unit.manager.dispatcher.fakes import leading
 
 RULES = Path(__file__).parents[3] / "packaging" / "monitoring" / "alerts.yml"
 EXAMPLES = RULES.with_name("alerts.test.yml")

@@ -11,7 +11,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Unavailable
 from swarmlet.control.interface import CallOptions
-from swarmlet.node import disaster as backups
+from swarmlet.node.backup import recovery as backups
 from swarmlet.node.manager import Manager
 from swarmlet.store.store import Store
 from tests.builders import a_cluster, a_service, make_store

@@ -15,16 +15,16 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.api.localsocket import failure_beside
 from swarmlet.ca.identity import Identity
 from swarmlet.node import daemon
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.networks import NodeNetwork
-from swarmlet.node.quorumwarnings import manager_leave_warning
-from swarmlet.node.statedir import Membership, RuntimeChoice
+from swarmlet.node.quorum_warnings import manager_leave_warning
+from swarmlet.node.state.directory import Membership, RuntimeChoice
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.node import RaftNode
-from swarmlet.runtime.process import ProcessRuntime
+from swarmlet.runtime.process.runtime import ProcessRuntime
+from swarmlet.transport.local_socket import failure_beside
 from tests.builders import make_store
 from tests.mockengine import mock_engine
 from tests.unit.ca.builders import Cluster
@@ -251,8 +251,8 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
             stop=stop,
         ),
     )
-    monkeypatch.setattr("swarmlet.node.disaster.make_group_of_one", write)
-    monkeypatch.setattr("swarmlet.node.quorumwarnings.lone_manager_warnings", lambda _: [])
+    monkeypatch.setattr("swarmlet.node.backup.recovery.make_group_of_one", write)
+    monkeypatch.setattr("swarmlet.node.quorum_warnings.lone_manager_warnings", lambda _: [])
     monkeypatch.setattr(node, "_enter", enter)
     making = asyncio.create_task(node.init(pb.SwarmInitRequest(force_new_cluster=True)))
     await begun[given_up_while].wait()

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from swarmlet.cli.daemon import _LEVELS
+from swarmlet.cli.commands.daemon import _LEVELS
 
 FAILING = """
 import sys

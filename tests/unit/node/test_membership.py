@@ -12,10 +12,10 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError
 from swarmlet.api.v1 import raft_pb2_grpc
-from swarmlet.ca.authorize import Peer
 from swarmlet.node import membership
 from swarmlet.node.membership import MembershipServicer, RefusedByLeader, join_group
 from swarmlet.raft.node import RaftNode
+from swarmlet.transport.authorization import Peer
 
 MEMBER = pb.RaftMember(node_id="m2", address="here:2377")
 

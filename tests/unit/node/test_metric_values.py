@@ -11,10 +11,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.histogram import Histogram
-from swarmlet.network.balancer.base import BalancerFailed
-from swarmlet.network.dns.counts import Counts
+from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.traffic import AtAddress, Traffic
+from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics import values
 from swarmlet.node.metrics.catalogue import Metric, Sheet, all_metrics
@@ -24,8 +23,9 @@ from swarmlet.node.metrics.values import tell_network, tell_tasks, tell_traffic
 from swarmlet.node.networks import NodeNetwork
 from swarmlet.runtime.base import Usage
 from swarmlet.store.store import Store
+from swarmlet.util.histogram import Histogram
 from tests.builders import a_job, a_node, a_service, a_task, make_store
-from tests.unit.dispatcher.fakes import leading
+from tests.unit.manager.dispatcher.fakes import leading
 
 
 async def told(store: Store) -> Sheet:

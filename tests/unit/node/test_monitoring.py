@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from swarmlet.node.metrics.catalogue import Kind, Metric, all_metrics
-from tests import metricstable
+from tools import metrics_table as metricstable
 
 MONITORING = Path(__file__).parents[3] / "packaging" / "monitoring"
 DASHBOARDS = sorted((MONITORING / "dashboards").glob("*.json"))
@@ -40,7 +40,7 @@ def expressions(dashboard: Path) -> list[str]:
 
 
 def test_the_page_has_every_metric() -> None:
-    assert metricstable.DOCUMENT.read_text() == metricstable.document(), "run: python -m tests.metricstable"
+    assert metricstable.DOCUMENT.read_text() == metricstable.document(), "run: python -m tools.metrics_table"
 
 
 def test_the_page_has_every_alert() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.deputy import Deputy
+from swarmlet.node.dns_fallback import Deputy
 from swarmlet.node.networks import NodeNetwork, require_balancer
 from swarmlet.node.openfiles import OPEN_FILES
 from tests.freeport import free_port

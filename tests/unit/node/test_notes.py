@@ -15,7 +15,7 @@ from typing import cast
 import pytest
 
 from swarmlet.node import swarm
-from swarmlet.node.statedir import Membership, StateDir
+from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.swarm import SwarmNode
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.agent.journal import FileJournal
+from swarmlet.agent.task_store import FileJournal
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node import runtimes
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.runtimes import decide, recall, sentence
-from swarmlet.node.statedir import RuntimeChoice, StateDir
+from swarmlet.node.state.directory import RuntimeChoice, StateDir
 from swarmlet.runtime import engine_address
 from tests.mockengine import mock_engine
 

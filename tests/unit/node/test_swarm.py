@@ -16,9 +16,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.node import swarm
 from swarmlet.node.manager import Manager
-from swarmlet.node.statedir import StateDir
+from swarmlet.node.state.directory import StateDir
+from swarmlet.node.state.keystore import Vault
 from swarmlet.node.swarm import RoleFollower, SwarmNode
-from swarmlet.node.vault import Vault
 from tests.unit.node.statedirs import a_state_directory
 
 

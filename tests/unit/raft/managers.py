@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import cast
 
 from swarmlet.api import pb
-from swarmlet.api.addresses import split_address
-from swarmlet.ca.atrest import KeyRing, SealingKey
+from swarmlet.ca.keyring import KeyRing, SealingKey
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode, bootstrap
+from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import Connect, PeerStreams, StreamTransport
+from swarmlet.transport.addresses import split_address
 from tests.restoring import Whole
 
 WAIT_SECONDS_MAX = 20.0

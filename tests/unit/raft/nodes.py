@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.ca.atrest import KeyRing
-from swarmlet.raft.agreement import StateMachine
+from swarmlet.ca.keyring import KeyRing
+from swarmlet.raft.consensus import StateMachine
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
 from swarmlet.raft.node import RaftNode, bootstrap
+from swarmlet.raft.state import RaftSettings
 from tests.unit.raft.managers import ListMachine, eventually, keys_of
 
 SETTINGS = RaftSettings(heartbeat_seconds=0.05, election_seconds_min=0.2, election_seconds_max=0.4)

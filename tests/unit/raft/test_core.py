@@ -8,8 +8,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.raft import leader
-from swarmlet.raft.engine import FOLLOWER, LEADER, IncomingSnapshot, RaftSettings
 from swarmlet.raft.snapshot import Snapshot
+from swarmlet.raft.state import FOLLOWER, LEADER, IncomingSnapshot, RaftSettings
 from tests.sim.scripted import Group, scripted
 
 ADD, REMOVE = pb.MembershipChange.ADD, pb.MembershipChange.REMOVE

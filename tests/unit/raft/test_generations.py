@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.raft.engine import FOLLOWER, LEADER
 from swarmlet.raft.recovery import replay, reset_members
+from swarmlet.raft.state import FOLLOWER, LEADER
 from tests.restoring import Whole
 from tests.sim.disks import DiskJournal
 from tests.sim.scripted import Group, scripted

@@ -14,7 +14,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable
-from swarmlet.raft import changes
+from swarmlet.raft import membership as changes
 from tests.unit.raft.managers import SETTINGS, eventually, managers
 
 

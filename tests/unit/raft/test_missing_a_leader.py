@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmlet.raft.engine import LEADER
+from swarmlet.raft.state import LEADER
 from tests.sim.scripted import Group, scripted
 
 

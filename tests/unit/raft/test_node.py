@@ -18,13 +18,13 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable, UnknownOutcome
 from swarmlet.api.features import require_level
-from swarmlet.raft import carrier
 from swarmlet.raft import node as node_module
+from swarmlet.raft import snapshot_transfer as carrier
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import RaftSettings
-from swarmlet.raft.journal import JournalCorrupt
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotWriter, encoded
+from swarmlet.raft.state import RaftSettings
+from swarmlet.raft.wal import JournalCorrupt
 from tests.unit.raft.managers import ListMachine, eventually, keys_of
 from tests.unit.raft.nodes import SETTINGS, new_node, running
 

@@ -14,14 +14,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.ca.atrest import KeyRing, SealingKey
-from swarmlet.raft.carrier import restore_at_once
+from swarmlet.ca.keyring import KeyRing, SealingKey
 from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import DATA, LEADER, MEMBERSHIP, NOOP, RaftSettings, SnapshotCarrier
-from swarmlet.raft.journal import Journal, JournalCorrupt
 from swarmlet.raft.recovery import Replayed, found_group, replay, reset_members
 from swarmlet.raft.snapshot import Snapshot, SnapshotFile, SnapshotSource, encoded
+from swarmlet.raft.snapshot_transfer import restore_at_once
+from swarmlet.raft.state import DATA, LEADER, MEMBERSHIP, NOOP, RaftSettings, SnapshotCarrier
+from swarmlet.raft.wal import Journal, JournalCorrupt
 from tests.restoring import Whole
 from tests.sim.disks import DiskSnapshotReader
 

@@ -13,12 +13,12 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.ca.atrest import KeyRing, SealBroken, SealingKey
+from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.engine import DATA, NOOP, RaftSettings
-from swarmlet.raft.journal import Journal
 from swarmlet.raft.node import RaftNode
 from swarmlet.raft.snapshot import Snapshot
+from swarmlet.raft.state import DATA, NOOP, RaftSettings
+from swarmlet.raft.wal import Journal
 from tests.sim.threads import SimulatedThread
 from tests.unit.raft.managers import eventually
 from tests.unit.raft.nodes import new_node, running

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control.initial import initial_spec
-from swarmlet.raft.engine import RaftSettings
+from swarmlet.control.bootstrap import initial_spec
+from swarmlet.raft.state import RaftSettings
 
 
 @pytest.mark.parametrize("config", [pb.RaftConfig(), initial_spec(pb.SwarmInitRequest()).raft])

@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.ca.atrest import KeyRing, SealBroken, SealingKey
+from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
 from swarmlet.raft import snapshot as snapshot_module
-from swarmlet.raft.sealed import HEADER_BYTES, PIECE_BYTES
+from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotFile, decoded, encoded
 
 MEMBERS = [pb.RaftMember(node_id=n, address=f"{n}:2377") for n in "abc"]

@@ -11,10 +11,10 @@ import pytest
 import uvloop
 
 from swarmlet.api import pb
-from swarmlet.api.framing import framed, header
 from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.raft import transport as transport_module
 from swarmlet.raft.transport import LET_IN, Connect, PeerStreams, StreamTransport
+from swarmlet.transport.framing import framed, header
 from tests.unit.raft.managers import Relay, address_of, connector, eventually, listen
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.ca.atrest import KeyRing, SealingKey
+from swarmlet.ca.keyring import KeyRing, SealingKey
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.journal import Journal, JournalCorrupt
+from swarmlet.raft.encryption import HEADER_BYTES
 from swarmlet.raft.recovery import salvage
-from swarmlet.raft.sealed import HEADER_BYTES
 from swarmlet.raft.snapshot import Snapshot
+from swarmlet.raft.wal import Journal, JournalCorrupt
 
 KEYS = KeyRing(SealingKey.generate())
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.runtime import task_files
-from swarmlet.runtime.process import ProcessRuntime
+from swarmlet.runtime.process.runtime import ProcessRuntime
 from tests.unit.runtime.processes import Daemon
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.runtime import procfs
-from swarmlet.runtime.process import ProcessController, ProcessRuntime
+from swarmlet.runtime.process.runtime import ProcessController, ProcessRuntime
 from tests.unit.runtime.builders import RESOURCES, no_progress
 
 Daemon = Callable[[], ProcessRuntime]

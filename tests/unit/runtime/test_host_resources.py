@@ -13,11 +13,12 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.runtime import process, task_files
+from swarmlet.runtime import task_files
 from swarmlet.runtime.base import TaskFailed, TaskRejected, TaskResources
-from swarmlet.runtime.cgroups import ControlGroups
-from swarmlet.runtime.process import claimed_address, remove_tree
-from swarmlet.runtime.process_usage import size_of
+from swarmlet.runtime.process import runtime as process
+from swarmlet.runtime.process.cgroups import ControlGroups
+from swarmlet.runtime.process.runtime import claimed_address, remove_tree
+from swarmlet.runtime.process.usage import size_of
 from swarmlet.runtime.task_files import TaskFiles, is_in_memory
 from tests.unit.runtime.builders import make_task, no_progress
 from tests.unit.runtime.processes import Daemon

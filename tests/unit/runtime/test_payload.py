@@ -12,8 +12,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import Runtime, TaskRejected
-from swarmlet.runtime.docker import DockerRuntime
-from swarmlet.runtime.process import ProcessRuntime
+from swarmlet.runtime.docker.runtime import DockerRuntime
+from swarmlet.runtime.process.runtime import ProcessRuntime
 from swarmlet.runtime.task_files import TaskFile, TaskFiles
 from tests.builders import a_config, a_secret
 from tests.mockengine import mock_engine

@@ -1,0 +1,83 @@
+"""Examines this node's networks when a manager asks for a report. Made by the agent for each session."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import datetime
+
+import structlog
+
+from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.worker import Worker
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.network.proxy.port_probes import probe_host_ports
+from swarmlet.network.table import ServiceProxy
+from swarmlet.util.task_set import Background, cancel
+
+AT_ONCE_MAX = 4
+OF_PORTS_AT_ONCE_MAX = 200
+"""For one service's published ports: every command that waits for a service has them examined."""
+SECONDS_MAX = 15.0
+"""For one report; what takes longer is reported as such."""
+
+log = structlog.get_logger(__name__)
+
+
+class Examinations:
+    def __init__(
+        self,
+        link: ManagerLink,
+        network: ServiceProxy,
+        worker: Worker,
+        *,
+        now: Callable[[], datetime],
+        address: str,
+    ) -> None:
+        """`address`: the node's own."""
+        self._link = link
+        self._network = network
+        self._now = now
+        self._worker = worker
+        self._address = address
+        self._of_networks, self._of_ports = Background(), Background()
+
+    def begin(self, examination: pb.NetworkExamination) -> None:
+        """Examines and reports in the background. With too many at once, logs a warning and does nothing."""
+        under_way, most = self._of_networks, AT_ONCE_MAX
+        if examination.service_id and not examination.network_ids:
+            under_way, most = self._of_ports, OF_PORTS_AT_ONCE_MAX
+        if len(under_way.tasks) >= most:
+            log.warning("refused to examine the networks: too many examinations at once")
+            return
+        under_way.begin(self._examine(examination))
+
+    async def close(self) -> None:
+        await cancel(*self._of_networks.tasks, *self._of_ports.tasks)
+
+    async def _examine(self, examination: pb.NetworkExamination) -> None:
+        began = self._now()
+        report = await self._seen(examination)
+        report.examination_id = examination.id
+        report.began.FromDatetime(began)
+        report.ended.FromDatetime(self._now())
+        try:
+            await self._link.report_networks(report)
+        except SwarmletError as error:
+            # The caller has gone, or the session has ended.
+            log.debug("report of the networks not delivered", error=str(error))
+
+    async def _seen(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        try:
+            async with asyncio.timeout(SECONDS_MAX):
+                report = await self._network.examine(examination)
+                if report.asked_ports:
+                    ports = self._worker.host_ports()
+                    report.ports.extend(await probe_host_ports(ports, examination.service_id, self._address))
+                return report
+        except TimeoutError:
+            return pb.NetworkReport(errors=[f"examining the networks took longer than {SECONDS_MAX:.0f} s"])
+        except Exception as error:
+            log.exception("cannot examine the networks")
+            return pb.NetworkReport(errors=[f"cannot examine the networks: {error}"])

@@ -1,0 +1,156 @@
+"""Answers the leader's calls to this node: commands in tasks, resource and disk usage, pruning.
+
+Made by the agent for each session. Every call has a stream of its own, and ends with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from dataclasses import dataclass, field
+
+import structlog
+
+from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.stats import measured
+from swarmlet.agent.worker import Worker
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
+from swarmlet.runtime.base import Execution, Runtime, TaskFailed
+from swarmlet.util.task_set import Background, cancel
+
+AT_ONCE_MAX = 64
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass
+class _Work:
+    call: pb.AgentCall
+    execution: Execution | None = None
+    inputs: asyncio.Queue[pb.ExecInput] = field(default_factory=lambda: asyncio.Queue(1))
+    """Of a call about a volume."""
+
+    async def queued(self) -> AsyncIterator[pb.ExecInput]:
+        while True:
+            yield await self.inputs.get()
+
+
+class CallServer:
+    def __init__(self, node_id: str, link: ManagerLink, runtime: Runtime, worker: Worker) -> None:
+        self._node_id = node_id
+        self._link = link
+        self._runtime = runtime
+        self._worker = worker
+        self._under_way: dict[str, asyncio.Task[None]] = {}
+        self._closing = Background()
+
+    def begin(self, call: pb.AgentCall) -> None:
+        """Begins a call, or ends it if the message says close."""
+        if call.close:
+            if call.id in self._under_way:
+                self._under_way[call.id].cancel()
+            return
+        serving = self._under_way[call.id] = asyncio.create_task(self._serve(_Work(call)))
+        serving.add_done_callback(lambda _: self._under_way.pop(call.id, None))
+
+    async def close(self) -> None:
+        await cancel(*self._under_way.values())
+        await asyncio.gather(*self._closing.tasks, return_exceptions=True)
+
+    async def _serve(self, work: _Work) -> None:
+        async def take(message: pb.ExecInput) -> None:
+            if work.execution is not None:
+                await _give(work.execution, message)
+            elif work.call.HasField("volume"):
+                await work.inputs.put(message)
+
+        answers = self._answers(work)
+        try:
+            await self._link.answer(answers, take)
+        except SwarmletError as error:
+            # The caller has gone, or the session has ended.
+            log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
+        finally:
+            # To the end: this task may be cancelled twice, by the broken stream and by the manager.
+            if work.execution is not None:
+                await self._closing.see_through(work.execution.close())
+            elif work.call.HasField("volume"):
+                await self._closing.see_through(answers.aclose())
+
+    async def _answers(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+        try:
+            if len(self._under_way) > AT_ONCE_MAX:
+                raise Unavailable("too many calls at once")
+            async with aclosing(self._answers_of(work)) as answers:
+                async for answer in answers:
+                    answer.call_id = work.call.id
+                    yield answer
+        except (SwarmletError, TaskFailed) as error:
+            yield pb.AgentAnswer(call_id=work.call.id, refusal=str(error))
+        except Exception as error:
+            log.exception("a manager's call failed", call=work.call.WhichOneof("call"))
+            yield pb.AgentAnswer(call_id=work.call.id, refusal=f"it failed: {error!r}")
+
+    async def _answers_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+        match work.call.WhichOneof("call"):
+            case "exec":
+                async for output in self._execute(work):
+                    yield pb.AgentAnswer(exec=output)
+            case "stats":
+                async for tasks in measured(self._worker, work.call.stats):
+                    yield pb.AgentAnswer(stats=pb.NodeStats(tasks=tasks))
+            case "disk_usage":
+                kinds = await self._runtime.disk_usage()
+                if not work.call.disk_usage.verbose:
+                    for kind in kinds:
+                        del kind.items[:]
+                disk = await self._runtime.disk_space()
+                yield pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(kinds=kinds, disk=disk))
+            case "prune":
+                yield pb.AgentAnswer(pruned=await self._runtime.prune(work.call.prune))
+            case "volume":
+                async with aclosing(self._runtime.volume_call(work.call.volume, work.queued())) as answers:
+                    async for answer in answers:
+                        yield pb.AgentAnswer(volume=answer)
+            case _:
+                raise FailedPrecondition("the node's version of Swarmlet does not support this")
+
+    async def _execute(self, work: _Work) -> AsyncGenerator[pb.ExecOutput, None]:
+        asked = work.call.exec
+        machine = self._worker.machine(asked.task_id)
+        if machine is None:
+            raise FailedPrecondition(f"task {asked.task_id} is not on the node any more")
+        started = pb.ExecStarted(task_id=asked.task_id, node_id=self._node_id)
+        try:
+            if asked.spec.detach:
+                await machine.controller.execute_detached(asked.spec)
+                yield pb.ExecOutput(started=started)
+                yield pb.ExecOutput(exit_code=0)
+                return
+            work.execution = execution = await machine.controller.execute(asked.spec)
+        except TaskFailed as error:
+            if error.exit_code is None:
+                raise
+            yield pb.ExecOutput(started=started)
+            yield pb.ExecOutput(stderr=f"{error}\n".encode())
+            yield pb.ExecOutput(exit_code=error.exit_code)
+            return
+        started.tty = execution.has_terminal
+        yield pb.ExecOutput(started=started)
+        while (output := await execution.read()) is not None:
+            stream, data = output
+            is_error = stream == pb.LOG_STREAM_STDERR
+            yield pb.ExecOutput(stderr=data) if is_error else pb.ExecOutput(stdout=data)
+        yield pb.ExecOutput(exit_code=await execution.exit_code())
+
+
+async def _give(execution: Execution, message: pb.ExecInput) -> None:
+    match message.WhichOneof("input"):
+        case "stdin":
+            await execution.write(message.stdin)
+        case "stdin_closed":
+            await execution.end_input()
+        case "size":
+            await execution.resize(message.size)

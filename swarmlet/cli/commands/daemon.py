@@ -1,0 +1,182 @@
+"""`swarmlet daemon`: from flags to a DaemonConfig; the rest is the daemon's."""
+
+from __future__ import annotations
+
+import os
+import socket as sockets
+import sys
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from swarmlet.cli.framework.command import Command, Flag
+from swarmlet.cli.paths import default_socket, default_state_dir
+from swarmlet.cli.values import DURATION, parse_positive_duration
+
+_LEVELS = ("debug", "info", "warning", "error")
+
+
+state_dir_flag = click.option(
+    "--state-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=default_state_dir,
+    metavar="dir",
+    help="Where the state is kept (default /var/lib/swarmlet, or ~/.local/state/swarmlet without root)",
+)
+
+
+def _import_structlog() -> None:
+    """Imports it without rich and pygments, whose tracebacks would show the values of variables."""
+    sys.modules["rich"] = None  # type: ignore[assignment]
+    try:
+        import structlog  # noqa: F401
+    finally:
+        del sys.modules["rich"]
+
+
+def _parse_restart_grace(text: str) -> timedelta:
+    grace = timedelta(microseconds=parse_positive_duration(text) // 1000)
+    if grace > timedelta(hours=1):
+        raise ValueError("longer than 1h")
+    return grace
+
+
+@click.command("daemon", cls=Command)
+@state_dir_flag
+@click.option(
+    "--socket",
+    type=click.Path(path_type=Path),
+    default=default_socket,
+    metavar="path",
+    help="Local socket (default /run/swarmlet/swarmlet.sock, or $XDG_RUNTIME_DIR/swarmlet.sock without root)",
+)
+@click.option(
+    "-G",
+    "--group",
+    "socket_group",
+    default="",
+    metavar="string",
+    help="Group that may use the local socket (default: none)",
+)
+@click.option(
+    "--docker-socket",
+    default="",
+    metavar="path",
+    help='Socket for Docker\'s own clients, or "none" (default docker.sock beside the local socket)',
+)
+@click.option(
+    "--docker-tls-addr",
+    default="",
+    metavar="host:port",
+    help="Address for Docker's own clients with a certificate (default: none)",
+)
+@click.option(
+    "--docker-certs",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path("/etc/swarmlet/docker"),
+    metavar="dir",
+    help="Where ca.pem, cert.pem and key.pem for that address are (default /etc/swarmlet/docker)",
+)
+@click.option(
+    "--listen-addr", default="0.0.0.0:2377", metavar="ip:port", help="Listen address (default 0.0.0.0:2377)"
+)
+@click.option(
+    "--advertise-addr", default="", metavar="ip[:port]", help="Address at which other nodes reach this one"
+)
+@click.option(
+    "--runtime",
+    type=click.Choice(["auto", "docker", "process"]),
+    default="auto",
+    metavar="string",
+    help='How to run tasks ("auto", "docker", "process") (default "auto")',
+)
+@click.option(
+    "--balancer",
+    type=click.Choice(["auto", "ipvs", "nftables"]),
+    default="auto",
+    metavar="string",
+    help='Load balancer ("auto", "ipvs", "nftables") (default "auto": IPVS if the kernel has it)',
+)
+@click.option("--docker-host", default="", envvar="DOCKER_HOST", metavar="url", help="Docker Engine to use")
+# Docker allows no less than 1h0m0s either: managers would do little but sign. The flag is for tests of
+# renewals, like the project's own, which cannot wait for half an hour.
+@click.option("--cert-expiry-min", type=Flag("duration", parse_positive_duration, DURATION), hidden=True)
+@click.option("--hostname", default=sockets.gethostname, metavar="string", help="Name of this node")
+@click.option(
+    "--restart-grace",
+    type=Flag("duration", _parse_restart_grace, f"{DURATION}, at most 1h"),
+    default="1m",
+    help="How long tasks stay on this node after its daemon was stopped in order (default 1m0s)",
+)
+@click.option(
+    "--metrics-addr",
+    default="",
+    metavar="host:port",
+    help="Address for Prometheus metrics, /healthz and /readyz (default: none)",
+)
+@click.option(
+    "--dashboard-addr",
+    default="",
+    metavar="host:port",
+    help='Address for the dashboard, or "none" (default 127.0.0.1:8377, on request)',
+)
+@click.option(
+    "--dashboard-name",
+    "dashboard_names",
+    multiple=True,
+    metavar="name",
+    help="Additional host name for the dashboard, besides this node's name",
+)
+@click.option(
+    "--dashboard-cert",
+    type=click.Path(path_type=Path),
+    metavar="file",
+    help="Certificate of the dashboard, PEM (default: one that the swarm signs)",
+)
+@click.option(
+    "--dashboard-key",
+    type=click.Path(path_type=Path),
+    metavar="file",
+    help="Private key of that certificate, PEM (default: in the same file)",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(_LEVELS),
+    default="info",
+    metavar="string",
+    help='Least severe message logged ("debug", "info", "warning", "error") (default "info")',
+)
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    metavar="string",
+    help='How messages are written ("text", "json") (default "text")',
+)
+def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: Any) -> NoReturn:
+    """Run a node: an agent, and a manager while the node has that role"""
+    from swarmlet.node.memory import skip_unused_imports
+
+    skip_unused_imports()
+    _import_structlog()
+    from swarmlet.ca.root import CERT_EXPIRY_MIN
+    from swarmlet.cli.daemon_commands import DaemonCommands
+    from swarmlet.node.config import DaemonConfig
+    from swarmlet.node.daemon import run
+
+    least = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
+    status = run(
+        DaemonConfig(
+            state_dir=state_dir.absolute(),
+            socket=socket.absolute(),
+            commands=DaemonCommands(socket.absolute()),
+            cert_expiry_min=least,
+            **given,
+        )
+    )
+    sys.stderr.flush()
+    # Everything is closed. Python would still wait for threads that call the engine, and the engine takes
+    # half a minute to stop a container on a network of this daemon.
+    os._exit(status)

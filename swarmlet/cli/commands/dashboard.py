@@ -1,0 +1,139 @@
+"""`swarmlet dashboard`: a link into the pages of this node, and tokens for people without an account here."""
+
+from __future__ import annotations
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
+from swarmlet.cli.framework.flags import format_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import tell_each
+from swarmlet.cli.values import DURATION, parse_positive_duration
+
+_HEADERS = {
+    "Name": "NAME",
+    "Role": "ROLE",
+    "Shell": "SHELL",
+    "CreatedAt": "CREATED",
+    "ExpiresAt": "EXPIRES",
+}
+
+_ROLE_HELP = '"viewer" can only look, "operator" can also make changes'
+_ROLE = Flag("string", Choice("role", "viewer", "operator"))
+
+
+class _Dashboard(Group):
+    """Runs `open` if no other command is named."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_help = args[:1] in (["-h"], ["--help"])
+        if not ctx.resilient_parsing and not is_help and (not args or args[0].startswith("-")):
+            args = ["open", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group("dashboard", cls=_Dashboard)
+def dashboard() -> None:
+    """Open the dashboard of this node in a browser"""
+
+
+@dashboard.command("open")
+@click.option("--role", type=_ROLE, default="operator", help=f"{_ROLE_HELP} (default operator)")
+@BoolFlag.option("--shell", default=None, help="Allow shells in tasks (default: to operators)")
+@click.pass_obj
+def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> None:
+    """Print a link that lets its bearer in, once and within five minutes"""
+    import getpass
+    from socket import gethostname
+
+    request = pb.OpenDashboardRequest(
+        role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
+    )
+    client = options.connect()
+    answer = client.read(client.local.OpenDashboard, request)
+    click.echo(answer.url)
+    notes = [f"The link works once, within the next {answer.valid_seconds // 60} minutes."]
+    port = answer.url.partition("://127.0.0.1:")[2].partition("/")[0]
+    if port:
+        notes.append(f"From another computer, first run: ssh -L {port}:127.0.0.1:{port} {gethostname()}")
+    if answer.fingerprint:
+        notes.append(f"SHA-256 fingerprint of the certificate: {answer.fingerprint}")
+    click.echo("\n".join(notes), err=True)
+
+
+@dashboard.group("token", cls=Group)
+def token() -> None:
+    """Manage access tokens: who has one may log in on every manager"""
+
+
+@token.command("create", usage="[OPTIONS] NAME")
+@click.option("--role", type=_ROLE, default="viewer", help=f"{_ROLE_HELP} (default viewer)")
+@BoolFlag.option("--shell", help="Allow shells in tasks")
+@click.option(
+    "--expires",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    help="How long it is valid (default: until it is removed)",
+)
+@click.pass_obj
+def create(
+    options: GlobalOptions, args: tuple[str, ...], role: str, shell: bool, expires: int | None
+) -> None:
+    """Create an access token and print it: it is not stored, and cannot be shown again"""
+    import hashlib
+    import secrets
+    import time
+
+    secret = secrets.token_urlsafe(32)
+    made = pb.AccessToken(
+        name=args[0], role=_role_of(role), shell=shell, digest=hashlib.sha256(secret.encode()).digest()
+    )
+    if expires:
+        made.expires_at.FromNanoseconds(time.time_ns() + expires)
+    client = options.connect()
+    client.write(client.control.CreateAccessToken, pb.CreateAccessTokenRequest(token=made))
+    click.echo(secret)
+
+
+@token.command("ls")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display names")
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
+    """List access tokens"""
+    from datetime import UTC
+
+    from swarmlet.api.enum_names import word_of
+
+    client = options.connect()
+    tokens = client.read(client.control.ListAccessTokens, pb.ListAccessTokensRequest()).tokens
+    rows = [
+        {
+            "ID": found.name,
+            "Name": found.name,
+            "Role": word_of(pb.AccessRole, found.role),
+            "Shell": "yes" if found.shell else "no",
+            "CreatedAt": f"{found.created_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}",
+            "ExpiresAt": f"{found.expires_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}"
+            if found.HasField("expires_at")
+            else "never",
+        }
+        for found in sorted(tokens, key=lambda each: each.name)
+    ]
+    write_rows(rows, _HEADERS, template=template, quiet=quiet)
+
+
+@token.command("rm", usage="NAME [NAME...]")
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Remove access tokens: whoever uses one is logged out"""
+    client = options.connect()
+    method = client.control.RemoveAccessToken
+    tell_each(args, lambda name: client.write(method, pb.RemoveAccessTokenRequest(name=name)))
+
+
+def _role_of(word: str) -> pb.AccessRole.ValueType:
+    from swarmlet.api.enum_names import by_word
+
+    return by_word(pb.AccessRole)[word]

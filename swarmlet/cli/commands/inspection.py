@@ -1,0 +1,61 @@
+"""What `inspect` does for every noun: Docker's JSON of its objects, a template, or a text for people."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
+from swarmlet.cli.framework.command import BoolFlag
+from swarmlet.cli.framework.flags import template_flag, together
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import echo, echo_rendered
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from swarmlet.cli.client import Client
+
+inspect_flags = together(
+    template_flag, BoolFlag.option("--pretty", help="Print the information in a human friendly format")
+)
+
+
+def inspect(
+    options: GlobalOptions,
+    references: Sequence[str],
+    fetch: Callable[[Client, str], Message | dict[str, Any]],
+    *,
+    template: str | None = None,
+    pretty: bool = False,
+) -> None:
+    """Prints every object that `references` name and that exists, as Docker's `inspect` does.
+
+    `fetch` returns an object, or what Docker shows of it.
+    Raises CliError for the missing ones after the others were printed.
+    """
+    if pretty and template:
+        raise CliError("--format is incompatible with human friendly format")
+    client = options.connect()
+    if pretty:
+        from swarmlet.cli.output.pretty import describe
+
+        for_each(references, lambda reference: echo(describe(fetch(client, reference))))
+        return
+    import json
+
+    from swarmlet.api.docker_json import to_docker
+    from swarmlet.cli.output.format_template import Template, struct_of, to_json
+
+    parsed = Template(template) if template and template != "json" else None
+    found: list[Message | dict[str, Any]] = []
+    errors = failures_of(lambda reference: found.append(fetch(client, reference)), references)
+    if parsed is not None:
+        for each in found:
+            echo_rendered(parsed.render(struct_of(each)), template or "")
+        if not found:
+            echo("")
+    else:
+        shown = [each if isinstance(each, dict) else to_docker(each) for each in found]
+        echo(to_json(shown) if template == "json" else json.dumps(shown, indent=4, ensure_ascii=False))
+    fail_with(errors)

@@ -1,0 +1,150 @@
+"""`swarmlet system install` and `uninstall`: show or run the steps that `swarmlet.install` plans."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import warn
+
+if TYPE_CHECKING:
+    from swarmlet.install.host import DaemonFlags
+    from swarmlet.install.plan import Plan
+
+_dry_run_flag = BoolFlag.option("--dry-run", help="Show what would be done, and change nothing")
+
+
+@click.command("install", cls=Command)
+@BoolFlag.option(
+    "--as-docker", help="Answer at /run/docker.sock, and move the engine to /run/docker-engine.sock"
+)
+@_dry_run_flag
+@BoolFlag.option("-f", "--force", help="With --as-docker: restart the engine even if that stops containers")
+@BoolFlag.option(
+    "--no-kernel-settings", help="Leave modules and sysctls alone, as a host in a container must"
+)
+def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: bool) -> None:
+    """Set up this host to run the daemon, and start it
+
+    Checks Python, the Docker Engine and the kernel first. Then it installs the service and its sockets,
+    the group swarmlet, kernel settings, man pages and completions.
+
+    Run it again after an upgrade, or after a change of the daemon's flags in /etc/default/swarmlet. It
+    changes only what differs, and restarts the daemon only if needed. Tasks keep running.
+    """
+    from swarmlet.cli.commands.manpages import manual_files
+    from swarmlet.install.plan import plan_install
+
+    def plan() -> Plan:
+        flags = _daemon_flags()
+        return plan_install(
+            flags,
+            program=_program(),
+            manual=manual_files(),
+            runs_this_version=partial(_runs_this_version, flags.socket),
+            as_docker=as_docker,
+            kernel_settings=not no_kernel_settings,
+            force=force,
+        )
+
+    _carry_out(plan, dry_run=dry_run)
+
+
+@click.command("uninstall", cls=Command)
+@_dry_run_flag
+@BoolFlag.option("-f", "--force", help="Also in a swarm, and if a restart of the engine stops containers")
+def uninstall(dry_run: bool, force: bool) -> None:
+    """Stop the daemon, and remove what install set up
+
+    After --as-docker, the engine is restarted at its own socket. The state directory stays.
+    """
+    from swarmlet.cli.commands.manpages import manual_files
+    from swarmlet.install.plan import plan_uninstall
+
+    _carry_out(lambda: plan_uninstall(_daemon_flags(), manual=manual_files(), force=force), dry_run=dry_run)
+
+
+def _carry_out(make_plan: Callable[[], Plan], *, dry_run: bool) -> None:
+    if os.geteuid() != 0 and not dry_run:
+        raise CliError("this command changes the host: run it as root")
+    try:
+        plan = make_plan()
+    except (SwarmletError, OSError) as error:
+        raise CliError(f"{error}\nNothing was changed.") from None
+    warn(plan.warnings, "WARNING: ")
+    # What is installed is for all users, whatever the mask of this one.
+    os.umask(0o022)
+    for step in plan.steps:
+        if dry_run:
+            click.echo(f"Would {step.verb} {step.what}")
+            continue
+        try:
+            step.run()
+        except (SwarmletError, OSError) as error:
+            failure = f"cannot {step.verb} {step.what}: {error}"
+            if not step.is_optional:
+                raise CliError(failure) from None
+            warn([failure], "WARNING: ")
+        else:
+            click.echo(step.done)
+    if not plan.steps:
+        click.echo("Nothing to change.")
+    for note in () if dry_run else plan.notes:
+        click.echo(note)
+
+
+def _daemon_flags() -> DaemonFlags:
+    """Reads them as the daemon will, and so refuses what it would. Raises FailedPrecondition or CliError."""
+    from swarmlet.cli.commands.daemon import daemon
+    from swarmlet.install.host import GROUP, SETTINGS, DaemonFlags, settings
+
+    variables = settings()
+    # The service's defaults, which differ from those of this command's user and environment.
+    defaults = ["--socket=/run/swarmlet/swarmlet.sock", "--state-dir=/var/lib/swarmlet"]
+    defaults.append(f"--docker-host={variables.get('DOCKER_HOST', '')}")
+    try:
+        words = (f"--group={GROUP}", *shlex.split(variables.get("SWARMLET_OPTIONS", "")))
+        given = daemon.make_context("swarmlet daemon", [*defaults, *words]).params
+    except (CliError, click.ClickException, ValueError) as error:
+        reason = str(error).splitlines()[0]
+        raise CliError(f"invalid SWARMLET_OPTIONS in {SETTINGS}: {reason}") from None
+    return DaemonFlags(
+        words,
+        socket=Path("/", given["socket"]),
+        docker_socket=given["docker_socket"],
+        group=given["socket_group"],
+        state_dir=Path("/", given["state_dir"]),
+        runtime=given["runtime"],
+        docker_host=given["docker_host"],
+    )
+
+
+def _program() -> Path:
+    """This program, with links unresolved: one of them may choose the release."""
+    started = Path(sys.argv[0]).absolute()
+    program = started if started.name == "swarmlet" else Path(sys.executable).with_name("swarmlet")
+    if not program.is_file():
+        raise CliError(f"there is no {program}: install Swarmlet with pip, and run its command swarmlet")
+    return program
+
+
+def _runs_this_version(socket: Path) -> bool:
+    from swarmlet import __version__
+    from swarmlet.cli import pb
+
+    try:
+        client = GlobalOptions(str(socket), timeout_seconds=30).connect()
+        return client.read(client.local.Info, pb.SwarmInfoRequest()).version == __version__
+    except CliError:
+        return False

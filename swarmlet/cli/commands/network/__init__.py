@@ -1,0 +1,1 @@
+"""`swarmlet network`: the commands for the cluster's networks, and their diagnosis."""

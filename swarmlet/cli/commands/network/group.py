@@ -1,0 +1,274 @@
+"""`swarmlet network`: create, list, inspect, diagnose and remove the networks of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.errors import CliError, NotFound, for_each
+from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.flags import format_flag, template_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import filters_of
+from swarmlet.cli.values import natural_key, short_id
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+_HEADERS = {
+    "ID": "NETWORK ID",
+    "Name": "NAME",
+    "Driver": "DRIVER",
+    "Scope": "SCOPE",
+    "IPv4": "IPV4",
+    "IPv6": "IPV6",
+    "Internal": "INTERNAL",
+    "Labels": "LABELS",
+    "CreatedAt": "CREATED AT",
+}
+
+_complete = names("networks")
+
+
+@click.group(
+    "network",
+    cls=Group,
+    lazy={
+        "prune": Lazy(
+            "swarmlet.cli.commands.system.disk_usage", "prune_networks", "Remove all unused networks"
+        )
+    },
+)
+def network() -> None:
+    """Manage networks"""
+
+
+@network.command("create", usage="[OPTIONS] NETWORK")
+@BoolFlag.option("--attachable", help="Enable manual container attachment")
+@click.option(
+    "--aux-address",
+    multiple=True,
+    metavar="map",
+    help="Auxiliary IPv4 or IPv6 addresses, which are never assigned",
+)
+@click.option("--config-from", metavar="string", help="The network to copy the configuration from (refused)")
+@BoolFlag.option("--config-only", help="Create a configuration only network (refused)")
+@click.option(
+    "-d",
+    "--driver",
+    default="overlay",
+    metavar="string",
+    help='Driver to manage the Network (default "overlay")',
+)
+@click.option("--gateway", multiple=True, metavar="strings", help="IPv4 or IPv6 Gateway for the subnet")
+@BoolFlag.option("--ingress", help="Create swarm routing-mesh network")
+@BoolFlag.option("--internal", help="Restrict external access to the network")
+@click.option("--ip-range", multiple=True, metavar="strings", help="Allocate addresses from a sub-range")
+@click.option("--ipam-driver", default="default", metavar="string", help="IP Address Management Driver")
+@click.option("--ipam-opt", multiple=True, metavar="map", help="Set IPAM driver specific options")
+@BoolFlag.option("--ipv4", default=None, help="Enable IPv4 address assignment (always so)")
+@BoolFlag.option("--ipv6", help="Enable IPv6 networking")
+@click.option("--label", multiple=True, metavar="list", help="Set metadata on a network")
+@click.option("-o", "--opt", multiple=True, metavar="map", help="Set driver specific options")
+@click.option("--scope", default="swarm", metavar="string", help="Control the network's scope")
+@click.option(
+    "--subnet",
+    multiple=True,
+    metavar="strings",
+    help="Subnet in CIDR format that represents a network segment",
+)
+@click.pass_obj
+def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Create a network"""
+    if given["config_only"] or given["config_from"]:
+        raise CliError(
+            "configuration only networks are for networks of a single engine: one of the cluster has no "
+            "separate configuration"
+        )
+    if given["ipv4"] is False:
+        raise CliError("IPv4 cannot be disabled: every network of the cluster has it, and IPv6 with --ipv6")
+    spec = pb.NetworkSpec(
+        name=args[0],
+        labels=_pairs(given["label"]),
+        driver_configuration=pb.Driver(name=given["driver"], options=_pairs(given["opt"])),
+        ipv6_enabled=given["ipv6"],
+        internal_only=given["internal"],
+        attachable=given["attachable"],
+        ingress=given["ingress"],
+        scope=given["scope"],
+    )
+    spec.ipam_options.driver.name = given["ipam_driver"]
+    spec.ipam_options.driver.options.update(_pairs(given["ipam_opt"]))
+    spec.ipam_options.configs.extend(
+        _ipam_configs(given["subnet"], given["ip_range"], given["gateway"], _pairs(given["aux_address"]))
+    )
+    from swarmlet.api.networks import unused_options
+
+    click.echo(options.connect().create(spec).network_id)
+    if unused := unused_options(spec):
+        click.echo(f"WARNING: these options are stored, but have no effect: {', '.join(unused)}", err=True)
+
+
+def _pairs(texts: Iterable[str]) -> dict[str, str]:
+    """`KEY=VALUE` or `KEY`. Raises CliError for one without a key."""
+    found = {}
+    for text in texts:
+        key, _, value = text.partition("=")
+        if not key:
+            raise CliError(f'invalid option "{text}": want KEY=VALUE')
+        found[key] = value
+    return found
+
+
+def _ipam_configs(
+    subnets: Sequence[str], ranges: Sequence[str], gateways: Sequence[str], reserved: Mapping[str, str]
+) -> list[pb.IPAMConfig]:
+    """Raises CliError for a range, gateway or reserved address without its subnet, or with two."""
+    subnets, ranges, gateways = map(_split, (subnets, ranges, gateways))
+    if len(subnets) < len(ranges) or len(subnets) < len(gateways):
+        raise CliError("every ip-range or gateway must have a corresponding subnet")
+    configs = [pb.IPAMConfig(subnet=subnet) for subnet in subnets]
+    for text in ranges:
+        config = _of(configs, text, "range")
+        if config.ip_range:
+            raise CliError(
+                f"cannot configure multiple ranges ({text}, {config.ip_range}) "
+                f"on the same subnet ({config.subnet})"
+            )
+        config.ip_range = text
+    for text in gateways:
+        config = _of(configs, text, "gateway")
+        if config.gateway:
+            raise CliError(
+                f"cannot configure multiple gateways ({text}, {config.gateway}) "
+                f"for the same subnet ({config.subnet})"
+            )
+        config.gateway = text
+    for name, text in reserved.items():
+        _of(configs, text, "aux-address").auxiliary_addresses[name] = text
+    return configs
+
+
+def _split(texts: Iterable[str]) -> list[str]:
+    """One flag may have several addresses, separated by commas."""
+    return [address for text in texts for address in text.split(",")]
+
+
+def _of(configs: Iterable[pb.IPAMConfig], text: str, what: str) -> pb.IPAMConfig:
+    import ipaddress
+
+    try:
+        address = ipaddress.ip_interface(text).ip
+    except ValueError:
+        raise CliError(f"invalid {what} {text}") from None
+    for config in configs:
+        try:
+            if address in ipaddress.ip_network(config.subnet, strict=False):
+                return config
+        except ValueError:
+            raise CliError(f"invalid subnet {config.subnet}") from None
+    raise CliError(f"no matching subnet for {what} {text}")
+
+
+@network.command("ls")
+@click.option(
+    "-f",
+    "--filter",
+    "filters",
+    multiple=True,
+    metavar="filter",
+    help='Provide filter values ("driver=overlay")',
+)
+@format_flag
+@BoolFlag.option("--no-trunc", help="Do not truncate the output")
+@BoolFlag.option("-q", "--quiet", help="Only display network IDs")
+@click.pass_obj
+def ls(
+    options: GlobalOptions,
+    filters: tuple[str, ...],
+    template: str | None,
+    no_trunc: bool,
+    quiet: bool,
+) -> None:
+    """List networks"""
+    found = options.connect().find(pb.Network, *filters_of(filters))
+    rows = [
+        _row(network, truncate=not no_trunc)
+        for network in sorted(found, key=lambda n: (natural_key(n.spec.name), n.id))
+    ]
+    write_rows(rows, _HEADERS, ("ID", "Name", "Driver", "Scope"), template=template, quiet=quiet)
+
+
+def _row(found: pb.Network, *, truncate: bool) -> dict[str, Any]:
+    from swarmlet.api.networkresource import network_resource
+    from swarmlet.cli.output.format_template import label_fields
+
+    shown = network_resource(found)
+    return {
+        "ID": short_id(found.id) if truncate else found.id,
+        "Name": shown["Name"],
+        "Driver": shown["Driver"],
+        "Scope": shown["Scope"],
+        "IPv4": "true" if shown["EnableIPv4"] else "false",
+        "IPv6": "true" if shown["EnableIPv6"] else "false",
+        "Internal": "true" if shown["Internal"] else "false",
+        **label_fields(shown["Labels"] or {}),
+        "CreatedAt": shown["Created"],
+    }
+
+
+@network.command("inspect", usage="[OPTIONS] NETWORK [NETWORK...]", completes=_complete)
+@template_flag
+@BoolFlag.option("-v", "--verbose", help="Verbose output for diagnostics")
+@click.pass_obj
+def inspect_network(
+    options: GlobalOptions, args: tuple[str, ...], template: str | None, verbose: bool
+) -> None:
+    """Display detailed information on one or more networks"""
+    from swarmlet.api.networkresource import network_resource, network_services
+    from swarmlet.api.networks import takes_guests
+
+    def fetch(client: Client, reference: str) -> dict[str, Any]:
+        found = client.get(pb.Network, reference)
+        # The nodes know the containers that belong to no task.
+        shown = network_resource(found, client.find(pb.Node) if takes_guests(found) else ())
+        if verbose:
+            shown["Services"] = network_services(found, client.find(pb.Service), client.find(pb.Task))
+        return shown
+
+    inspect(options, args, fetch, template=template)
+
+
+@network.command("diagnose", usage="[OPTIONS] [NETWORK|SERVICE]", completes=_complete)
+@BoolFlag.option("--json", "as_json", help="Print all reports of the nodes as JSON")
+@click.pass_obj
+def diagnose_networks(options: GlobalOptions, args: tuple[str, ...], as_json: bool) -> int:
+    """Look on every node for what is wrong with the overlay networks; exit status 1 if something is"""
+    from swarmlet.cli.commands.network.diagnose import diagnose
+
+    return int(not diagnose(options.connect(), args[0] if args else "", as_json=as_json))
+
+
+@network.command("rm", usage="NETWORK [NETWORK...]", completes=_complete)
+@BoolFlag.option("-f", "--force", help="Do not error if the network does not exist")
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
+    """Remove one or more networks"""
+    client = options.connect()
+
+    def remove(reference: str) -> None:
+        try:
+            client.remove(pb.Network, reference)
+        except NotFound:
+            if not force:
+                raise
+        else:
+            click.echo(reference)
+
+    for_each(args, remove)

@@ -1,0 +1,237 @@
+"""`swarmlet node`: list, inspect, label, drain, promote and remove the nodes of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect, inspect_flags
+from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.completion import for_flag, names, words
+from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
+from swarmlet.cli.requests import availability_of, filters_of, tell_each, warn
+from swarmlet.cli.values import natural_key
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+_HEADERS = {
+    "ID": "ID",
+    "marked": "ID  ",
+    "Self": "",
+    "Hostname": "HOSTNAME",
+    "Status": "STATUS",
+    "Availability": "AVAILABILITY",
+    "ManagerStatus": "MANAGER STATUS",
+    "EngineVersion": "ENGINE VERSION",
+    "SwarmletVersion": "SWARMLET VERSION",
+    "TLSStatus": "TLS STATUS",
+}
+_SHOWN = ("marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion")
+
+_complete = names("nodes")
+
+
+@click.group("node", cls=Group)
+def node() -> None:
+    """Manage Swarm nodes"""
+
+
+@node.command("ls")
+@list_flags
+@click.pass_obj
+def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
+    """List nodes in the swarm"""
+    from swarmlet.api.enum_names import word_of
+
+    client = options.connect()
+    nodes = client.find(pb.Node, *filters_of(filters))
+    own_id = client.read(client.local.Info, pb.SwarmInfoRequest()).node_id
+    cluster = client.get(pb.Cluster)
+    rows = [
+        {
+            "ID": found.id,
+            "Self": found.id == own_id,
+            "marked": f"{found.id} {'*' if found.id == own_id else ' '}",
+            "Hostname": found.description.hostname,
+            "Status": pretty_word(word_of(pb.NodeState, found.status.state)),
+            "Availability": pretty_word(word_of(pb.NodeAvailability, found.spec.availability)),
+            "ManagerStatus": _manager_status(found),
+            "EngineVersion": found.description.engine.engine_version,
+            "SwarmletVersion": found.description.swarmlet_version,
+            "TLSStatus": _tls_status(found.description.tls_info, cluster.tls_info),
+        }
+        for found in sorted(nodes, key=lambda n: (natural_key(n.description.hostname), n.id))
+    ]
+    # Docker's columns, and during an upgrade one more that shows which nodes are still to do.
+    is_mixed = len({row["SwarmletVersion"] for row in rows} - {""}) > 1
+    shown = (*_SHOWN, "SwarmletVersion") if is_mixed else _SHOWN
+    write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
+    if template or quiet:
+        return
+    from swarmlet.api.departure import departure_in_words
+
+    for found in nodes:
+        # "Down" already says that the heartbeats have failed.
+        if found.status.message not in ("", "heartbeat failure"):
+            state = pretty_word(word_of(pb.NodeState, found.status.state))
+            echo(f"{found.description.hostname} is {state}: {found.status.message}", err=True)
+        elif departure := departure_in_words(found):
+            echo(f"{found.description.hostname} is {departure}", err=True)
+
+
+def _manager_status(found: pb.Node) -> str:
+    from swarmlet.api.enum_names import word_of
+
+    if not found.HasField("manager_status"):
+        return ""
+    if found.manager_status.leader:
+        return "Leader"
+    return pretty_word(word_of(pb.Reachability, found.manager_status.reachability))
+
+
+def _tls_status(own: pb.TLSInfo, wanted: pb.TLSInfo) -> str:
+    if not own.trust_root or not wanted.trust_root:
+        return "Unknown"
+    return "Ready" if own == wanted else "Needs Rotation"
+
+
+@node.command("ps", usage="[OPTIONS] [NODE...]", completes=_complete)
+@filter_flag
+@click.option("--format", "template", metavar="string", help="Pretty-print tasks using a Go template")
+@task_flags
+@click.pass_obj
+def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **given: Any) -> None:
+    """List tasks running on one or more nodes, defaults to current node"""
+    from swarmlet.cli.output.tasks import write_tasks
+
+    client = options.connect()
+    ids: list[str] = []
+    errors = failures_of(lambda reference: ids.append(client.get(pb.Node, reference).id), args or ("self",))
+    if ids:
+        tasks = client.find(pb.Task, *filters_of(filters), pb.Filter(key="node", values=ids))
+        write_tasks(client, tasks, **given)
+    fail_with(errors)
+
+
+@node.command("inspect", usage="[OPTIONS] self|NODE [NODE...]", completes=_complete)
+@inspect_flags
+@click.pass_obj
+def inspect_node(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Display detailed information on one or more nodes"""
+    inspect(options, args, lambda client, reference: client.get(pb.Node, reference), **given)
+
+
+@node.command("update", usage="[OPTIONS] NODE", completes=_complete)
+@click.option(
+    "--availability",
+    metavar="string",
+    shell_complete=for_flag(words("active", "pause", "drain")),
+    help='Availability of the node ("active", "pause", "drain")',
+)
+@click.option("--label-add", multiple=True, metavar="list", help='Add or update a node label ("key=value")')
+@click.option("--label-rm", multiple=True, metavar="list", help="Remove a node label if exists")
+@click.option(
+    "--role",
+    metavar="string",
+    shell_complete=for_flag(words("worker", "manager")),
+    help='Role of the node ("worker", "manager")',
+)
+@click.pass_obj
+def update(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    availability: str | None,
+    label_add: tuple[str, ...],
+    label_rm: tuple[str, ...],
+    role: str | None,
+) -> None:
+    """Update a node"""
+    from swarmlet.api.enum_names import by_word
+
+    roles = by_word(pb.NodeRole)
+    if role is not None and role.lower() not in roles:
+        raise CliError(f'invalid role "{role}", only worker and manager are supported')
+
+    def edit(found: pb.Node) -> None:
+        spec = found.spec
+        if role is not None:
+            spec.role = roles[role.lower()]
+        if availability is not None:
+            spec.availability = availability_of(availability)
+        for label in label_add:
+            key, _, value = label.partition("=")
+            spec.labels[key] = value
+        for key in label_rm:
+            if key not in spec.labels:
+                raise CliError(f"key {key} doesn't exist in node's labels")
+            del spec.labels[key]
+
+    _change(options.connect(), args[0], edit)
+    click.echo(args[0])
+
+
+@node.command("promote", usage="NODE [NODE...]", completes=_complete)
+@click.pass_obj
+def promote(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Promote one or more nodes to manager in the swarm"""
+    _set_role(options, args, pb.NODE_ROLE_MANAGER, "Node {} promoted to a manager in the swarm.")
+
+
+@node.command("demote", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
+@BoolFlag.option("-f", "--force", help="Demote the manager even if that costs the swarm its majority")
+@click.pass_obj
+def demote(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
+    """Demote one or more nodes from manager in the swarm"""
+    _set_role(options, args, pb.NODE_ROLE_WORKER, "Manager {} demoted in the swarm.", force=force)
+
+
+def _set_role(
+    options: GlobalOptions,
+    references: tuple[str, ...],
+    role: pb.NodeRole.ValueType,
+    done: str,
+    *,
+    force: bool = False,
+) -> None:
+    """`done` is printed for each node that had another role."""
+    from swarmlet.api.enum_names import word_of
+
+    client = options.connect()
+
+    def edit(found: pb.Node) -> None:
+        found.spec.role = role
+
+    def set_role(reference: str) -> None:
+        found = client.get(pb.Node, reference)
+        if found.spec.role == role:
+            click.echo(f"Node {found.id} is already a {word_of(pb.NodeRole, role)}.")
+        else:
+            _change(client, reference, edit, force=force)
+            click.echo(done.format(reference))
+
+    for_each(references, set_role)
+
+
+def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, force: bool = False) -> None:
+    warn(client.update(pb.Node, reference, edit, force=force).warnings, f"WARNING: {reference}: ")
+
+
+@node.command("rm", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
+@BoolFlag.option("-f", "--force", help="Force remove a node from the swarm")
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
+    """Remove one or more nodes from the swarm"""
+    client = options.connect()
+
+    def remove(reference: str) -> None:
+        response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
+        warn(response.warnings, f"WARNING: {reference}: ")
+
+    tell_each(args, remove)

@@ -1,0 +1,252 @@
+"""`swarmlet secret` and `swarmlet config`: two nouns with the same verbs.
+
+Docker's words, columns and defaults, and an `update` that Docker does not have. Secret data comes
+from a file or standard input, never from the command line, which every user of the machine can
+read.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect, inspect_flags
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.completion import files, in_turn, names, words
+from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import filters_of, tell_each
+from swarmlet.cli.values import natural_key
+from swarmlet.cli.wait.timeout import Patience, wait_timeout_flag
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from swarmlet.cli.client import Client
+
+DATA_BYTES_MAX = 2 * 1000 * 1024
+"""The most that is read: twice the limit for a config. The daemon refuses data above its limit."""
+
+_HEADERS = {
+    "ID": "ID",
+    "Name": "NAME",
+    "Driver": "DRIVER",
+    "CreatedAt": "CREATED",
+    "UpdatedAt": "UPDATED",
+    "Labels": "LABELS",
+}
+
+
+def read_data(path: str) -> bytes:
+    """The content of a file, or with "-" of standard input. Raises CliError."""
+    name = "STDIN" if path == "-" else path
+    try:
+        with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
+            data = file.read(DATA_BYTES_MAX)
+    except (OSError, ValueError) as error:
+        reason = (getattr(error, "strerror", None) or "not a path").lower()
+        raise CliError(f"error reading from {name}: open {path}: {reason}") from None
+    if not data:
+        raise CliError(f"error reading from {name}: data is empty")
+    return data
+
+
+def _noun(word: str, columns: Sequence[str]) -> Group:
+    """The commands that both nouns have; `create` has flags of its own. `columns` are those of `ls`."""
+    group = Group(word, help=f"Manage Swarm {word}s")
+    _add_ls(group, word, columns)
+    _add_inspect(group, word)
+    _add_update(group, word)
+    _add_rm(group, word)
+    return group
+
+
+def _kind(word: str) -> type[pb.Secret | pb.Config]:
+    return pb.Secret if word == "secret" else pb.Config
+
+
+def _add_ls(group: Group, word: str, columns: Sequence[str]) -> None:
+    @group.command("ls", help=f"List {word}s")
+    @click.option(
+        "-f",
+        "--filter",
+        "filters",
+        multiple=True,
+        metavar="filter",
+        help="Filter output based on conditions provided",
+    )
+    @format_flag
+    @ids_flag
+    @click.pass_obj
+    def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
+        found = options.connect().find(_kind(word), *filters_of(filters))
+        rows = [_row(each) for each in sorted(found, key=lambda each: natural_key(each.spec.name))]
+        write_rows(rows, _HEADERS, columns, template=template, quiet=quiet)
+
+
+def _add_inspect(group: Group, word: str) -> None:
+    @group.command(
+        "inspect",
+        usage=f"[OPTIONS] {word.upper()} [{word.upper()}...]",
+        completes=names(f"{word}s"),
+        help=f"Display detailed information on one or more {word}s",
+    )
+    @inspect_flags
+    @click.pass_obj
+    def inspect_some(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+        inspect(options, args, lambda client, reference: client.get(_kind(word), reference), **given)
+
+
+def _add_update(group: Group, word: str) -> None:
+    @group.command(
+        "update",
+        usage=f"[OPTIONS] {word.upper()} [file|-]",
+        completes=in_turn(names(f"{word}s"), files),
+        help=f"""Give a {word} new content or labels, and update the services that use it
+
+        Each service is updated to new content as its update configuration says; `service rollback`
+        goes back to the old content. Waits until all have converged, unless --detach is given.
+        Labels alone change no service.
+        """,
+    )
+    @BoolFlag.option(
+        "-d", "--detach", help="Exit immediately instead of waiting for the services to converge"
+    )
+    @click.option(
+        "--label-add", multiple=True, metavar="list", help=f'Add or update a {word} label ("key=value")'
+    )
+    @click.option("--label-rm", multiple=True, metavar="list", help=f"Remove a {word} label if exists")
+    @quiet_flag
+    @wait_timeout_flag
+    @click.pass_obj
+    def update(
+        options: GlobalOptions,
+        args: tuple[str, ...],
+        detach: bool,
+        label_add: tuple[str, ...],
+        label_rm: tuple[str, ...],
+        quiet: bool,
+        wait_timeout: Patience | None,
+    ) -> None:
+        from swarmlet.cli.commands.service.spec import key_values
+
+        reference, *path = args
+        if not path and not label_add and not label_rm:
+            raise CliError(f"a file with new content, --label-add or --label-rm is required for a {word}")
+        data = read_data(path[0]) if path else b""
+
+        def edit(current: pb.Secret | pb.Config) -> None:
+            current.spec.data = data
+            current.spec.labels.update(key_values(label_add))
+            for label in label_rm:
+                current.spec.labels.pop(label, None)
+
+        client = options.connect()
+        answer = client.update(_kind(word), reference, edit)
+        click.echo(reference)
+        updated = getattr(answer, word)
+        if data and updated.changed_outside_stack:
+            stack = updated.spec.labels.get(STACK_LABEL, "")
+            click.echo(
+                f"{word} {updated.spec.name} belongs to stack {stack}: put the new data into the stack's "
+                "file too. `swarmlet stack deploy` refuses other data, unless --force is given",
+                err=True,
+            )
+        if data and not detach:
+            _wait_for_users(client, answer.service_ids, wait_timeout, quiet=quiet)
+
+
+def _add_rm(group: Group, word: str) -> None:
+    @group.command(
+        "rm",
+        usage=f"{word.upper()} [{word.upper()}...]",
+        completes=names(f"{word}s"),
+        help=f"Remove one or more {word}s",
+    )
+    @click.pass_obj
+    def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
+        client = options.connect()
+        tell_each(args, lambda reference: client.remove(_kind(word), reference))
+
+
+def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
+    from swarmlet.cli.output.format_template import label_fields
+    from swarmlet.cli.output.pretty import ago
+
+    now = datetime.now(UTC)
+    row = {
+        "ID": found.id,
+        "Name": found.spec.name,
+        "CreatedAt": ago(found.created_at, now),
+        "UpdatedAt": ago(found.updated_at, now),
+        **label_fields(found.spec.labels),
+    }
+    # Configs have no driver.
+    return {**row, "Driver": found.spec.driver.name} if isinstance(found.spec, pb.SecretSpec) else row
+
+
+def _wait_for_users(
+    client: Client, service_ids: Iterable[str], patience: Patience | None, *, quiet: bool
+) -> None:
+    from swarmlet.cli.wait.progress import wait_for_services
+
+    users = [client.get(pb.Service, service_id) for service_id in service_ids]
+    for service in () if quiet else users:
+        click.echo(f"updating service {service.spec.name}")
+    wait_for_services(client, users, patience=patience, quiet=quiet)
+
+
+secret = _noun("secret", ("ID", "Name", "Driver", "CreatedAt", "UpdatedAt"))
+config = _noun("config", ("ID", "Name", "CreatedAt", "UpdatedAt"))
+
+
+@secret.command("create", usage="[OPTIONS] SECRET [file|-]", completes=in_turn(words(), files))
+@click.option("-d", "--driver", metavar="string", help="Secret driver")
+@click.option("-l", "--label", multiple=True, metavar="list", help="Secret labels")
+@click.option("--template-driver", metavar="string", help="Template driver")
+@click.pass_obj
+def create_secret(options: GlobalOptions, /, args: tuple[str, ...], driver: str | None, **given: Any) -> None:
+    """Create a secret from a file or STDIN as content"""
+    spec = pb.SecretSpec(name=args[0])
+    if driver:
+        if len(args) > 1:
+            raise CliError("When using secret driver secret data must be empty")
+        spec.driver.name = driver
+    elif len(args) == 1:
+        raise CliError("secret file is required")
+    else:
+        spec.data = read_data(args[1])
+    click.echo(_create(options, spec, **given).secret_id)
+
+
+@config.command("create", usage="[OPTIONS] CONFIG file|-", completes=in_turn(words(), files))
+@click.option("-l", "--label", multiple=True, metavar="list", help="Config labels")
+@click.option("--template-driver", metavar="string", help="Template driver")
+@click.pass_obj
+def create_config(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Create a config from a file or STDIN"""
+    spec = pb.ConfigSpec(name=args[0], data=read_data(args[1]))
+    click.echo(_create(options, spec, **given).config_id)
+
+
+def _create(
+    options: GlobalOptions,
+    spec: pb.SecretSpec | pb.ConfigSpec,
+    label: Iterable[str],
+    template_driver: str | None,
+) -> Any:
+    from swarmlet.cli.commands.service.spec import key_values
+
+    spec.labels.update(key_values(label))
+    if template_driver:
+        spec.templating.name = template_driver
+    return options.connect().create(spec)

@@ -1,0 +1,1 @@
+"""`swarmlet service`: its commands, and the translation of their flags into a service's spec."""

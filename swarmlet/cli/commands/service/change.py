@@ -1,0 +1,241 @@
+"""`swarmlet service create|update|scale|rollback`: create and change services, and wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.service.flags import (
+    CREATE_HELP,
+    UPDATE_HELP,
+    create_flags,
+    flag_names,
+    update_flags,
+)
+from swarmlet.cli.errors import CliError, fail_with, for_each
+from swarmlet.cli.framework.command import Command, usage_line
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.flags import detach_flag, quiet_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import resolve_files, tell_each, warn
+from swarmlet.cli.values import parse_uint
+from swarmlet.cli.wait.timeout import wait_timeout_flag
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+    from swarmlet.registry.pinning import PinnedImage
+
+_complete = names("services")
+
+
+@click.command(
+    "create", cls=Command, usage="[OPTIONS] IMAGE [COMMAND] [ARG...]", interspersed=False, help=CREATE_HELP
+)
+@create_flags
+@click.pass_obj
+def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.cli.commands.service.spec import build_spec
+    from swarmlet.cli.images import resolve
+    from swarmlet.registry.pinning import warnings_of
+
+    image, *command = args
+    if command and command[0].startswith("--") and command[0].partition("=")[0] in flag_names():
+        click.echo(
+            f"WARNING: {command[0]} comes after the image, so it is passed to the container: flags for the "
+            "service go before the image",
+            err=True,
+        )
+    spec = build_spec(given, image, command)
+    container = spec.task_template.container_spec
+    container.pull_auth = _credentials(image, given)
+    client = options.connect()
+    resolve_files(client, container.secrets, container.configs)
+    pinned = resolve(client, {image: container.pull_auth}, ask=not given["no_resolve_image"])[image]
+    pinned.put_into(spec.task_template)
+    answer = client.create(spec)
+    warn((*warnings_of([pinned]), *answer.warnings))
+    click.echo(answer.service_id)
+    created = pb.Service(id=answer.service_id, spec=spec, spec_version=pb.Version(index=1))
+    _wait(client, [created], given)
+
+
+@click.command("scale", cls=Command, usage="SERVICE=REPLICAS [SERVICE=REPLICAS...]", completes=_complete)
+@detach_flag
+@wait_timeout_flag
+@click.pass_context
+def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
+    """Scale one or multiple replicated services"""
+    from swarmlet.cli.commands.service.update import set_replicas
+
+    wanted = [_scale_argument(ctx, args, position) for position in range(len(args))]
+    options: GlobalOptions = ctx.obj
+    errors: list[str] = []
+    scaled = []
+
+    def edit(found: pb.Service, replicas: int) -> None:
+        refusal = "scale can only be used with replicated or replicated-job mode"
+        set_replicas(found.spec.mode, replicas, refusal)
+
+    client = options.connect()
+    for reference, text in wanted:
+        try:
+            answer = client.update(pb.Service, reference, partial(edit, replicas=parse_uint(text)))
+        except ValueError as error:
+            errors.append(f"{reference}: replicas {error}: write {reference}=3")
+        except CliError as error:
+            errors.append(f"{reference}: {error}")
+        else:
+            warn(answer.warnings)
+            click.echo(f"{reference} scaled to {int(text)}")
+            scaled.append(answer.service)
+    try:
+        _wait(client, scaled, given)
+    except CliError as error:
+        errors.append(str(error))
+    fail_with(errors)
+
+
+def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) -> tuple[str, str]:
+    text = args[position]
+    reference, equals, replicas = text.partition("=")
+    if reference and replicas:
+        return reference, replicas
+    # `scale web 3` is what one tries first.
+    following = args[position + 1] if position + 1 < len(args) else ""
+    count = following if following.isdecimal() and not equals else "3"
+    raise CliError(
+        f"invalid scale specifier '{text}'.\n"
+        f"It takes SERVICE=REPLICAS: write {reference or 'SERVICE'}={count}\n"
+        f"See '{ctx.command_path} --help'.\n\n"
+        f"{usage_line(ctx)}\n\n{ctx.command.get_short_help_str(100)}"
+    )
+
+
+@click.command("update", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete, help=UPDATE_HELP)
+@update_flags
+@click.pass_obj
+def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, removed_in_vain
+
+    if given["rollback"] and changed_beside_rollback(given):
+        raise CliError("other flags may not be combined with --rollback")
+
+    pinned: PinnedImage | None = None
+    typed = dict(given)
+    in_vain: list[str] = []
+
+    def edit(found: pb.Service) -> None:
+        spec = found.spec
+        in_vain[:] = [
+            f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
+            for flag, position in removed_in_vain(spec, given)
+        ]
+        has_ports = found.endpoint.spec == spec.endpoint_spec
+        apply_update(spec, given, found.endpoint.ports if has_ports else ())
+        if pinned is not None:
+            pinned.put_into(spec.task_template)
+        if given["with_registry_auth"]:
+            container = spec.task_template.container_spec
+            container.pull_auth = _credentials(container.image, given)
+
+    client = options.connect()
+    _resolve_networks(client, given)
+    resolve_files(client, given["secret_add"], given["config_add"])
+    warnings: Iterable[str] = ()
+    if (image := given["image"]) is not None:
+        from swarmlet.cli.images import resolve
+        from swarmlet.registry.pinning import warnings_of
+
+        credentials = _credentials(image, given)
+        pinned = resolve(client, {image: credentials}, ask=not given["no_resolve_image"])[image]
+        warnings = warnings_of([pinned])
+    if given["rollback"]:
+        answer = client.update(pb.Service, args[0], rollback="previous")
+    else:
+        answer = client.update(pb.Service, args[0], edit)
+    warn((*warnings, *sorted(in_vain)))
+    _report(client, args[0], answer, given)
+
+
+@click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
+@detach_flag
+@quiet_flag
+@wait_timeout_flag
+@click.pass_obj
+def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Revert changes to a service's configuration"""
+    client = options.connect()
+    _report(client, args[0], client.update(pb.Service, args[0], rollback="previous"), given)
+
+
+@click.command("restart", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@detach_flag
+@quiet_flag
+@wait_timeout_flag
+@click.pass_obj
+def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Replace the tasks of services as an update does: service update --force"""
+
+    def force(found: pb.Service) -> None:
+        found.spec.task_template.force_update += 1
+
+    client = options.connect()
+
+    def begin(reference: str) -> None:
+        _report(client, reference, client.update(pb.Service, reference, force), given)
+
+    for_each(args, begin)
+
+
+@click.command("rebalance", cls=Command, usage="[SERVICE...]", completes=_complete)
+@click.pass_obj
+def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Spread the tasks of replicated services over the nodes
+
+    Without arguments those of all services. One task of a service after the other is
+    started elsewhere and then stopped where it was, in the background, and only where it
+    helps. "swarmlet service ps" shows it.
+    """
+    client = options.connect()
+    replicated = (
+        found.spec.name
+        for found in (() if args else client.find(pb.Service))
+        if found.spec.mode.WhichOneof("mode") == "replicated"
+    )
+    tell_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
+
+
+def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
+    """The credentials for the image's registry, if the nodes should get them."""
+    if not given["with_registry_auth"]:
+        return b""
+    from swarmlet.cli.registry_auth import registry_auth
+
+    return registry_auth(image)
+
+
+def _resolve_networks(client: Client, given: dict[str, Any]) -> None:
+    """Replaces names by ids, which the service's spec needs."""
+    for added in given["network_add"]:
+        added.target = client.get(pb.Network, added.target).id
+    given["network_rm"] = tuple(client.get(pb.Network, name).id for name in given["network_rm"])
+
+
+def _report(
+    client: Client, reference: str, answer: pb.UpdateServiceResponse, given: Mapping[str, Any]
+) -> None:
+    warn(answer.warnings)
+    click.echo(reference)
+    _wait(client, [answer.service], given)
+
+
+def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
+    """Waits until the services have converged, unless the user does not want that. Raises CliError."""
+    if not given["detach"]:
+        from swarmlet.cli.wait.progress import wait_for_services
+
+        wait_for_services(client, services, patience=given["wait_timeout"], quiet=bool(given.get("quiet")))

@@ -1,0 +1,201 @@
+"""`service exec` and `service attach`: this terminal, connected to a command in a task anywhere."""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import signal
+import sys
+import termios
+import threading
+import tty
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import BinaryIO
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.service.flags import parse_env
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Command, Flag
+from swarmlet.cli.framework.completion import files, for_flag, names
+from swarmlet.cli.options import GlobalOptions
+
+_CHUNK_BYTES = 32 << 10
+_DETACH_KEYS = b"\x10\x11"
+"""Ctrl-P Ctrl-Q, as in Docker."""
+
+
+@click.command(
+    "exec",
+    cls=Command,
+    usage="[OPTIONS] SERVICE|TASK COMMAND [ARG...]",
+    interspersed=False,
+    completes=names("services"),
+)
+@BoolFlag.option("-d", "--detach", help="Detached mode: run command in the background")
+@click.option("-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables")
+@click.option(
+    "--env-file",
+    multiple=True,
+    metavar="list",
+    shell_complete=for_flag(files),
+    help="Read in a file of environment variables",
+)
+@BoolFlag.option("-i", "--interactive", help="Keep STDIN open")
+@BoolFlag.option("--privileged", help="Give extended privileges to the command, if the cluster allows it")
+@BoolFlag.option("-t", "--tty", help="Allocate a pseudo-TTY")
+@click.option(
+    "-u", "--user", metavar="string", default="", help='Username or UID (format: "<name|uid>[:<group|gid>]")'
+)
+@click.option("-w", "--workdir", metavar="string", default="", help="Working directory inside the task")
+@click.pass_obj
+def exec_command(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    detach: bool,
+    env: tuple[str, ...],
+    env_file: tuple[str, ...],
+    interactive: bool,
+    privileged: bool,
+    tty: bool,
+    user: str,
+    workdir: str,
+) -> int:
+    """Execute a command in a running task, on whatever node it is
+
+    For a service, the first running task is used; name another as SERVICE.SLOT.
+    """
+    from swarmlet.cli.commands.service.spec import environment
+
+    if not detach and interactive and tty and not sys.stdin.isatty():
+        raise CliError("the input device is not a TTY")
+    reference, *command = args
+    spec = pb.ExecSpec(
+        command=command,
+        env=[entry for entry in environment(env_file, env) if "=" in entry],
+        user=user,
+        dir=workdir,
+        tty=tty,
+        stdin=interactive and not detach,
+        detach=detach,
+        privileged=privileged,
+    )
+    return _Connection(options.connect(), reference, spec).run()
+
+
+@click.command("attach", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))
+@BoolFlag.option("--no-stdin", help="Do not attach STDIN")
+@click.pass_obj
+def attach(options: GlobalOptions, args: tuple[str, ...], no_stdin: bool) -> int:
+    """Attach local standard input, output, and error streams to a running task
+
+    The task goes on when you leave: with Ctrl-C, or Ctrl-P Ctrl-Q where it has a terminal.
+    """
+    spec = pb.ExecSpec(stdin=not no_stdin)
+    return _Connection(options.connect(), args[0], spec, can_detach=True).run()
+
+
+class _Connection:
+    """One command's streams: its output here, and this process's input there."""
+
+    def __init__(
+        self, client: Client, reference: str, spec: pb.ExecSpec, *, can_detach: bool = False
+    ) -> None:
+        self._client = client
+        self._request = pb.ExecRequest(reference=reference, spec=spec)
+        self._can_detach = can_detach
+        self._has_started = threading.Event()
+        """Set once the command of the last attempt has started."""
+        self._is_detached = False
+        self._resized, self._tell_resized = os.pipe()
+
+    def run(self) -> int:
+        """The command's exit code. Raises CliError."""
+        if self._request.spec.tty:
+            self._request.spec.size.CopyFrom(_terminal_size())
+
+        def ask() -> Iterator[pb.ExecRequest]:
+            self._has_started = threading.Event()
+            return self._requests(self._has_started)
+
+        outputs = self._client.stream(
+            self._client.control.Exec, ask, may_repeat=lambda: not self._has_started.is_set()
+        )
+        first = next(outputs, None)
+        if first is None:
+            raise CliError("the command did not start")
+        with self._terminal(is_raw=first.started.tty and self._request.spec.stdin):
+            self._has_started.set()
+            try:
+                for output in outputs:
+                    match output.WhichOneof("output"):
+                        case "stdout":
+                            _write(sys.stdout.buffer, output.stdout)
+                        case "stderr":
+                            _write(sys.stderr.buffer, output.stderr)
+                        case "exit_code":
+                            return int(output.exit_code)
+            except KeyboardInterrupt:
+                if self._is_detached:
+                    return 0
+                raise
+        raise CliError("the connection to the command was lost")
+
+    def _requests(self, has_started: threading.Event) -> Iterator[pb.ExecRequest]:
+        """Runs in a thread of its own. Reads no input before the command has started."""
+        yield self._request
+        if self._request.spec.detach:
+            return
+        has_started.wait()
+        sources = [self._resized]
+        if self._request.spec.stdin:
+            sources.append(sys.stdin.fileno())
+        while len(sources) > 1 or self._request.spec.tty:
+            for source in select.select(sources, [], [])[0]:
+                data = os.read(source, _CHUNK_BYTES)
+                if self._can_detach and data == _DETACH_KEYS[:1]:
+                    data += os.read(source, _CHUNK_BYTES)
+                if source == self._resized:
+                    message = pb.ExecInput(size=_terminal_size())
+                elif self._can_detach and data == _DETACH_KEYS:
+                    self._is_detached = True
+                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+                    return
+                elif data:
+                    message = pb.ExecInput(stdin=data)
+                else:
+                    sources.remove(source)
+                    message = pb.ExecInput(stdin_closed=True)
+                yield pb.ExecRequest(input=message)
+
+    @contextmanager
+    def _terminal(self, *, is_raw: bool) -> Iterator[None]:
+        """Passes keys to the command unchanged, and tells it when the window's size changes."""
+        if not is_raw or not sys.stdin.isatty():
+            yield
+            return
+        descriptor = sys.stdin.fileno()
+        before = termios.tcgetattr(descriptor)
+        handler = signal.signal(signal.SIGWINCH, lambda *_: os.write(self._tell_resized, b"."))
+        # When attaching, it was not known before that there is a terminal.
+        os.write(self._tell_resized, b".")
+        tty.setraw(descriptor)
+        try:
+            yield
+        finally:
+            termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+            signal.signal(signal.SIGWINCH, handler)
+
+
+def _terminal_size() -> pb.TerminalSize:
+    size = shutil.get_terminal_size()
+    return pb.TerminalSize(rows=size.lines, columns=size.columns)
+
+
+def _write(out: BinaryIO, data: bytes) -> None:
+    out.write(data)
+    out.flush()

@@ -1,0 +1,351 @@
+"""The flags of `service create` and `service update`: their names, types and help, as Docker's.
+
+Read by `service.group`, which hands what was given to `service.spec` and
+`service.update`. A flag that was not given has the value None, or () when it may
+be repeated, so that "changed" needs no other mark.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+
+from swarmlet.cli.framework.command import BoolFlag, Choice, Flag
+from swarmlet.cli.framework.completion import SERVICE_FLAGS, for_flag
+from swarmlet.cli.values import (
+    DURATION,
+    SIZE,
+    parse_bytes,
+    parse_cpus,
+    parse_duration,
+    parse_int,
+    parse_int32,
+    parse_positive_duration,
+    parse_ratio,
+    parse_swap,
+    parse_uint,
+)
+from swarmlet.cli.wait.timeout import WAIT_TIMEOUT_HELP, parse_wait_timeout
+
+Decorated = Callable[..., Any]
+
+CREATE_HELP = """Create a new service
+
+Waits until all tasks run and are healthy, and have been so for --update-monitor, unless
+--detach is given. A task that exits with 0 is complete unless --restart-condition restarts it.
+"""
+
+UPDATE_HELP = """Update a service
+
+Waits until every task has been replaced and the monitoring period of the rollout
+(--update-monitor) has passed, unless --detach is given. Fails when the update is paused
+or rolled back.
+"""
+
+
+def _words(text: str) -> list[str]:
+    # Python's shlex keeps backslashes between double quotes that Docker's takes away.
+    from swarmlet.compose.syntax import split_command
+
+    return split_command(text)
+
+
+def parse_env(text: str) -> str:
+    """NAME=VALUE; a name alone gets its value from this environment, if it has one."""
+    name, equals, _ = text.partition("=")
+    if not name:
+        raise ValueError(f"invalid environment variable: {text}")
+    return f"{name}={os.environ[name]}" if not equals and name in os.environ else text
+
+
+def _attachment(
+    name: str, module: str = "swarmlet.cli.commands.service.flag_parsers"
+) -> Callable[[str], Any]:
+    """A parser of a module that is imported when the flag is used."""
+    return lambda text: getattr(importlib.import_module(module), name)(text)
+
+
+def _port(text: str) -> Any:
+    try:
+        return _attachment("parse_port")(text)
+    except ValueError as error:
+        if "Port" not in str(error) and " port (" not in str(error):
+            raise
+        raise ValueError(f"{error}: write numbers from 1 to 65535, such as 8080:80") from None
+
+
+_TYPES: Mapping[str, Flag] = {
+    "list": Flag("list", str),
+    "string": Flag("string", str),
+    "env": Flag("list", parse_env),
+    "uint": Flag("uint", parse_uint),
+    "int": Flag("int", parse_int),
+    "int32": Flag("int", parse_int32),
+    "decimal": Flag("decimal", parse_cpus, "a number of processors such as 0.5 or 2"),
+    "bytes": Flag("bytes", parse_bytes, SIZE),
+    "float": Flag("float", parse_ratio),
+    "duration": Flag("duration", parse_duration, DURATION),
+    "positive": Flag("duration", parse_positive_duration, DURATION),
+    "patience": Flag("duration", parse_wait_timeout, DURATION),
+    "command": Flag("command", _words),
+    "port": Flag("port", _port),
+    "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.port_removal")),
+    "mount": Flag("mount", _attachment("parse_mount")),
+    "network": Flag("network", _attachment("parse_network")),
+    "secret": Flag("secret", _attachment("parse_secret")),
+    "config": Flag("config", _attachment("parse_config")),
+    "ulimit": Flag("ulimit", _attachment("parse_ulimit")),
+    "pref": Flag("pref", _attachment("parse_preference")),
+    "generic": Flag("list", _attachment("parse_generic_resource")),
+    "host": Flag("list", _attachment("parse_extra_host")),
+    "ip": Flag("list", _attachment("parse_ip")),
+    "device": Flag("device", _attachment("parse_device", "swarmlet.cli.commands.service.privileges")),
+    "gpus": Flag("gpu-request", _attachment("parse_gpus", "swarmlet.cli.commands.service.privileges")),
+    "credential-spec": Flag(
+        "credential-spec", _attachment("parse_credential_spec", "swarmlet.cli.commands.service.privileges")
+    ),
+    "swap": Flag("bytes", parse_swap, f"{SIZE}, or -1 for no limit"),
+    "condition": Flag("string", Choice("restart condition", "none", "on-failure", "any")),
+    "order": Flag("string", Choice("order", "start-first", "stop-first")),
+    "update-action": Flag("string", Choice("failure action", "pause", "continue", "rollback")),
+    "rollback-action": Flag("string", Choice("failure action", "pause", "continue")),
+    "autoscale": Flag("string", _attachment("parse_autoscale")),
+    "endpoint-mode": Flag("string", Choice("endpoint mode", "vip", "dnsrr")),
+    "concurrency": Flag("string", Choice("concurrency policy", "forbid", "allow", "replace")),
+    "missed": Flag("string", Choice("policy for missed runs", "skip", "run")),
+}
+
+_ANY_UNIT = "(ns|us|ms|s|m|h)"
+_HEALTH_UNIT = "(ms|s|m|h)"
+
+_DEFAULT = re.compile(r" \(default \S+\)$")
+
+# Declarations, type, and help text; the default in it is what the cluster applies to a new service.
+_SCALARS: tuple[tuple[str, str, str], ...] = (
+    (
+        "--autoscale",
+        "autoscale",
+        "Adjust the number of tasks to their CPU use (min=2,max=10,cpu=70 or off) (default off)",
+    ),
+    ("--credential-spec", "credential-spec", "Credential spec (Windows only, refused)"),
+    ("--cron", "string", 'When a job runs, as in a crontab ("*/5 * * * *")'),
+    (
+        "--cron-concurrency",
+        "concurrency",
+        "What to do when a run is due while the previous one is still running "
+        '("forbid", "allow", "replace") (default "forbid")',
+    ),
+    (
+        "--cron-missed",
+        "missed",
+        'Whether to make up for runs that came due without a leader ("skip", "run") (default "skip")',
+    ),
+    ("--cron-timezone", "string", 'Time zone of --cron, such as "Europe/Berlin" (default "UTC")'),
+    ("--endpoint-mode", "endpoint-mode", 'Endpoint mode (vip or dnsrr) (default "vip")'),
+    ("--entrypoint", "command", "Overwrite the default ENTRYPOINT of the image"),
+    ("--gpus", "gpus", "GPU devices to give to containers ('all' to pass all GPUs, 'none')"),
+    ("--health-cmd", "string", "Command to run to check health"),
+    ("--health-interval", "positive", f"Time between running the check {_HEALTH_UNIT}"),
+    ("--health-retries", "int32", "Consecutive failures needed to report unhealthy"),
+    (
+        "--health-start-interval",
+        "positive",
+        f"Time between running the check during the start period {_HEALTH_UNIT}",
+    ),
+    (
+        "--health-start-period",
+        "positive",
+        f"Start period for the container to initialize before counting retries {_HEALTH_UNIT}",
+    ),
+    ("--health-timeout", "positive", f"Maximum time to allow one check to run {_HEALTH_UNIT}"),
+    ("--hostname", "string", "Container hostname"),
+    ("--isolation", "string", "Service container isolation mode"),
+    ("--limit-cpu", "decimal", "Limit CPUs"),
+    ("--limit-memory", "bytes", "Limit Memory"),
+    ("--limit-pids", "int", "Limit maximum number of processes (0 = unlimited)"),
+    ("--log-driver", "string", "Logging driver for service"),
+    ("--max-concurrent", "uint", "Number of job tasks to run concurrently (default equal to --replicas)"),
+    ("--memory-swap", "swap", "Swap in addition to the memory limit (-1 for unlimited)"),
+    ("--memory-swappiness", "int", "Tune memory swappiness (0-100), -1 to reset to default"),
+    ("--oom-score-adj", "int", "Tune host's OOM preferences (-1000 to 1000)"),
+    ("--replicas", "uint", "Number of tasks"),
+    ("--replicas-max-per-node", "uint", "Maximum number of tasks per node (0 = unlimited)"),
+    ("--reserve-cpu", "decimal", "Reserve CPUs"),
+    ("--reserve-memory", "bytes", "Reserve Memory"),
+    (
+        "--restart-condition",
+        "condition",
+        'Restart when condition is met ("none", "on-failure", "any") (default "any")',
+    ),
+    ("--restart-delay", "duration", f"Delay between restart attempts {_ANY_UNIT} (default 5s)"),
+    ("--restart-max-attempts", "uint", "Maximum number of restarts before giving up"),
+    (
+        "--restart-max-delay",
+        "duration",
+        f"Double the delay after each consecutive failure, up to this {_ANY_UNIT}",
+    ),
+    (
+        "--sticky-wait",
+        "duration",
+        f"With --sticky-volumes, how long a task waits for a node that is away {_ANY_UNIT} (default 5m)",
+    ),
+    ("--restart-window", "duration", f"Window used to evaluate the restart policy {_ANY_UNIT}"),
+    ("--rollback-delay", "duration", f"Delay between task rollbacks {_ANY_UNIT} (default 0s)"),
+    (
+        "--rollback-failure-action",
+        "rollback-action",
+        'Action on rollback failure ("pause", "continue") (default "pause")',
+    ),
+    ("--rollback-max-failure-ratio", "float", "Failure rate to tolerate during a rollback (default 0)"),
+    (
+        "--rollback-monitor",
+        "duration",
+        f"Duration after each task rollback to monitor for failure {_ANY_UNIT} (default 5s)",
+    ),
+    ("--rollback-order", "order", 'Rollback order ("start-first", "stop-first") (default "stop-first")'),
+    (
+        "--rollback-parallelism",
+        "uint",
+        "Maximum number of tasks rolled back simultaneously (0 to roll back all at once) (default 1)",
+    ),
+    (
+        "--stop-grace-period",
+        "duration",
+        f"Time to wait before force killing a container {_ANY_UNIT} (default 10s)",
+    ),
+    ("--stop-signal", "string", "Signal to stop the container"),
+    ("--update-delay", "duration", f"Delay between updates {_ANY_UNIT} (default 0s)"),
+    (
+        "--update-failure-action",
+        "update-action",
+        'Action on update failure ("pause", "continue", "rollback") (default "pause")',
+    ),
+    ("--update-max-failure-ratio", "float", "Failure rate to tolerate during an update (default 0)"),
+    (
+        "--update-monitor",
+        "duration",
+        f"Duration after each task update to monitor for failure {_ANY_UNIT} (default 5s)",
+    ),
+    ("--update-order", "order", 'Update order ("start-first", "stop-first") (default "stop-first")'),
+    (
+        "--update-parallelism",
+        "uint",
+        "Maximum number of tasks updated simultaneously (0 to update all at once) (default 1)",
+    ),
+    ("-u --user", "string", "Username or UID (format: <name|uid>[:<group|gid>])"),
+    ("--wait-timeout", "patience", WAIT_TIMEOUT_HELP),
+    ("-w --workdir", "string", "Working directory inside the container"),
+)
+_OF_NEW_SERVICES: tuple[tuple[str, str, str], ...] = (
+    (
+        "--mode",
+        "string",
+        'Service mode ("replicated", "global", "replicated-job", "global-job") (default "replicated")',
+    ),
+    ("--name", "string", "Service name"),
+)
+_SWITCHES: tuple[tuple[str, str], ...] = (
+    ("-d --detach", "Exit immediately instead of waiting for the service to converge"),
+    ("--init", "Use an init inside each service container to forward signals and reap processes"),
+    ("--no-healthcheck", "Disable any container-specified HEALTHCHECK"),
+    ("--no-resolve-image", "Do not query the registry to resolve image digest and supported platforms"),
+    ("--pin-volumes", "Run tasks only on the node that has their local volumes, and wait for it"),
+    ("--privileged", "Give extended privileges to the containers"),
+    ("-q --quiet", "Suppress progress output"),
+    ("--read-only", "Mount the container's root filesystem as read only"),
+    (
+        "--sticky-volumes",
+        "Start replacements on the node that has the task's volumes, if it can run them",
+    ),
+    ("-t --tty", "Allocate a pseudo-TTY"),
+    ("--with-registry-auth", "Send registry authentication details to swarm agents"),
+)
+_LISTS: tuple[tuple[str, str, str, str], ...] = (
+    ("--config", "config", "a configuration exposed to the service", "Remove a configuration file"),
+    ("--constraint", "list", "a placement constraint", "Remove a constraint"),
+    ("--container-label", "list", "a container label", "Remove a container label by its key"),
+    ("--device", "device", "a host device", "Remove a host device by its path in the container"),
+    ("--dns", "ip", "a custom DNS server", "Remove a custom DNS server"),
+    ("--dns-option", "list", "a DNS option", "Remove a DNS option"),
+    ("--dns-search", "list", "a custom DNS search domain", "Remove a DNS search domain"),
+    ("-e --env", "env", "an environment variable", "Remove an environment variable"),
+    ("--generic-resource", "generic", "a generic resource", "Remove a generic resource"),
+    ("--group", "list", "a supplementary user group of the container", "Remove a supplementary group"),
+    ("--host", "host", "a custom host-to-IP mapping (host:ip)", "Remove a custom host-to-IP mapping"),
+    ("-l --label", "list", "a service label", "Remove a label by its key"),
+    ("--mount", "mount", "a mount of the service", "Remove a mount by its target path"),
+    ("--network", "network", "a network attachment", "Remove a network"),
+    ("--placement-pref", "pref", "a placement preference", "Remove a placement preference"),
+    (
+        "-p --publish",
+        "port",
+        "a published port",
+        "Remove a published port, by its target port or as PUBLISHED:TARGET",
+    ),
+    ("--secret", "secret", "a secret exposed to the service", "Remove a secret"),
+    ("--sysctl", "list", "a sysctl option", "Remove a sysctl option"),
+    ("--ulimit", "ulimit", "a ulimit option", "Remove a ulimit option"),
+)
+_REPEATED_IN_BOTH: tuple[tuple[str, str, str], ...] = (
+    ("--cap-add", "list", "Add Linux capabilities"),
+    ("--cap-drop", "list", "Drop Linux capabilities"),
+    ("--log-opt", "env", "Logging driver options"),
+    ("--security-opt", "list", "Security options"),
+)
+# The types of -rm flags that take more than a name.
+_REMOVE_TYPES = {"--publish": "published", "--placement-pref": "pref"}
+
+
+def create_flags(function: Decorated) -> Decorated:
+    """Adds every flag of `service create` to a command's function."""
+    options = [_option(*flag) for flag in (*_OF_NEW_SERVICES, *_SCALARS)]
+    options.append(_option("--env-file", "list", "Read in a file of environment variables", many=True))
+    options += [_option(name, kind, f"Add {what}", many=True) for name, kind, what, _ in _LISTS]
+    return _decorate(function, options)
+
+
+def update_flags(function: Decorated) -> Decorated:
+    """Adds every flag of `service update` to a command's function."""
+    options = [
+        _option("--image", "string", "Service image tag"),
+        _option("args_given --args", "command", "Service command args"),
+        BoolFlag(["--force"], help="Force update even if no changes require it"),
+        BoolFlag(["--rollback"], help="Rollback to previous specification"),
+    ]
+    # Without the defaults: what is not given stays as it is.
+    options += [_option(name, kind, _DEFAULT.sub("", help_text)) for name, kind, help_text in _SCALARS]
+    for declaration, kind, what, removal in _LISTS:
+        name = declaration.split()[-1]
+        options.append(_option(f"{name}-add", kind, f"Add or update {what}", many=True))
+        options.append(_option(f"{name}-rm", _REMOVE_TYPES.get(name, "list"), removal, many=True))
+    return _decorate(function, options)
+
+
+def flag_names() -> frozenset[str]:
+    """The long names of `service create`'s flags with a value."""
+    return frozenset(name.split()[-1] for name, *_ in (*_OF_NEW_SERVICES, *_SCALARS, *_LISTS))
+
+
+def _option(declaration: str, kind: str, help_text: str, *, many: bool = False) -> click.Option:
+    # Click's own default (a sentinel) becomes () for repeated options.
+    name = declaration.split("--")[-1]
+    offer = SERVICE_FLAGS.get(name.removesuffix("-add").removesuffix("-rm"))
+    offered = for_flag(offer) if offer else None
+    return click.Option(
+        declaration.split(), type=_TYPES[kind], help=help_text, multiple=many, shell_complete=offered
+    )
+
+
+def _decorate(function: Decorated, options: list[click.Option]) -> Decorated:
+    options += [BoolFlag(declaration.split(), help=help_text) for declaration, help_text in _SWITCHES]
+    options += [_option(d, kind, help_text, many=True) for d, kind, help_text in _REPEATED_IN_BOTH]
+    options.sort(key=lambda option: max(option.opts, key=len))
+    params = getattr(function, "__click_params__", [])
+    # Click reads this list from its end.
+    function.__click_params__ = [*params, *reversed(options)]  # type: ignore[attr-defined]
+    return function

@@ -1,0 +1,173 @@
+"""`swarmlet service`: list, inspect and remove services, and their logs; `service.change` changes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect, inspect_flags
+from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.cli.framework.command import Group, Lazy
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import filters_of, tell_each
+from swarmlet.cli.values import familiar_image, natural_key, short_id
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+_HEADERS = {
+    "ID": "ID",
+    "Name": "NAME",
+    "Mode": "MODE",
+    "Replicas": "REPLICAS",
+    "Image": "IMAGE",
+    "Ports": "PORTS",
+}
+_ELSEWHERE = {
+    "attach": Lazy("swarmlet.cli.commands.service.exec", "attach", "Attach to a running task"),
+    "create": Lazy("swarmlet.cli.commands.service.change", "create", "Create a new service"),
+    "exec": Lazy("swarmlet.cli.commands.service.exec", "exec_command", "Execute a command in a running task"),
+    "logs": Lazy("swarmlet.cli.commands.service.logs", "service_logs", "Fetch the logs of a service or task"),
+    "rebalance": Lazy(
+        "swarmlet.cli.commands.service.change",
+        "rebalance",
+        "Spread the tasks of replicated services over the nodes",
+    ),
+    "restart": Lazy(
+        "swarmlet.cli.commands.service.change",
+        "restart",
+        "Replace the tasks of services as an update does: service update --force",
+    ),
+    "rollback": Lazy(
+        "swarmlet.cli.commands.service.change", "rollback", "Revert changes to a service's configuration"
+    ),
+    "scale": Lazy(
+        "swarmlet.cli.commands.service.change", "scale", "Scale one or multiple replicated services"
+    ),
+    "update": Lazy("swarmlet.cli.commands.service.change", "update", "Update a service"),
+    "stats": Lazy(
+        "swarmlet.cli.commands.service.stats", "stats", "Display a live stream of resource usage of tasks"
+    ),
+}
+
+
+_complete = names("services")
+
+
+@click.group("service", cls=Group, lazy=_ELSEWHERE)
+def service() -> None:
+    """Manage Swarm services"""
+
+
+@service.command("ls")
+@list_flags
+@click.pass_obj
+def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
+    """List services"""
+    services = options.connect().find(pb.Service, *filters_of(filters), status=not quiet)
+    write_services(services, template=template, quiet=quiet)
+
+
+def write_services(services: Iterable[pb.Service], *, template: str | None, quiet: bool) -> None:
+    """The table of `service ls` and `stack services`."""
+    from swarmlet.cli.output.tasks import ingress_ports
+
+    rows = [
+        {
+            "ID": short_id(found.id),
+            "Name": found.spec.name,
+            "Mode": (found.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
+            "Replicas": _replicas(found),
+            "Image": familiar_image(found.spec.task_template.container_spec.image),
+            "Ports": ingress_ports(found.endpoint.ports),
+        }
+        for found in sorted(services, key=lambda s: natural_key(s.spec.name))
+    ]
+    write_rows(rows, _HEADERS, template=template, quiet=quiet)
+
+
+def _replicas(found: pb.Service) -> str:
+    status = found.service_status
+    counts = f"{status.running_tasks}/{status.desired_tasks}"
+    mode = found.spec.mode
+    kind = mode.WhichOneof("mode")
+    completions = {
+        "replicated_job": mode.replicated_job.total_completions,
+        "global_job": status.desired_tasks + status.completed_tasks,
+    }
+    if kind in completions:
+        return f"{counts} ({status.completed_tasks}/{completions[kind]} completed)"
+    most = found.spec.task_template.placement.max_replicas
+    return f"{counts} (max {most} per node)" if most and kind == "replicated" else counts
+
+
+@service.command("ps", usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@filter_flag
+@click.option("--format", "template", metavar="string", help="Pretty-print tasks using a Go template")
+@task_flags
+@click.pass_obj
+def ps(
+    options: GlobalOptions,
+    /,
+    args: tuple[str, ...],
+    filters: tuple[str, ...],
+    no_trunc: bool,
+    quiet: bool,
+    **given: Any,
+) -> None:
+    """List the tasks of one or more services"""
+    from swarmlet.cli.output.tasks import write_tasks
+
+    client = options.connect()
+    ids: list[str] = []
+    errors = failures_of(lambda reference: ids.append(_get(client, reference).id), args)
+    if ids:
+        wanted = filters_of(filters)
+        for condition in wanted:
+            if condition.key == "node":
+                condition.values[:] = [client.get(pb.Node, name).id for name in condition.values]
+        tasks = client.find(pb.Task, *wanted, pb.Filter(key="service", values=ids))
+        write_tasks(client, tasks, no_trunc=no_trunc or quiet, quiet=quiet, **given)
+    fail_with(errors)
+
+
+def _get(client: Client, reference: str) -> pb.Service:
+    try:
+        return client.get(pb.Service, reference)
+    except NotFound:
+        raise CliError(f"no such service: {reference}") from None
+
+
+@service.command("inspect", usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@inspect_flags
+@click.pass_obj
+def inspect_service(
+    options: GlobalOptions, args: tuple[str, ...], template: str | None, pretty: bool
+) -> None:
+    """Display detailed information on one or more services"""
+    from swarmlet.api.defaults import with_defaults
+
+    def fetch(client: Client, reference: str) -> pb.Service:
+        found = with_defaults(_get(client, reference))
+        for attachment in found.spec.task_template.networks if pretty else ():
+            # People know networks by name; one that is gone has only its id.
+            with suppress(CliError):
+                attachment.target = client.get(pb.Network, attachment.target).spec.name
+        return found
+
+    inspect(options, args, fetch, template=template, pretty=pretty)
+
+
+@service.command("rm", usage="SERVICE [SERVICE...]", completes=_complete)
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Remove one or more services"""
+    client = options.connect()
+    tell_each(args, lambda reference: client.remove(pb.Service, client.get(pb.Service, reference).id))

@@ -1,0 +1,233 @@
+"""`service logs` and `stack logs`: the lines of tasks, each with the task and node it comes from."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from heapq import heappop, heappush
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.logposition import LogPosition
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, NotFound
+from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.flags import together
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.tasks import Names
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.requests import stack_filter
+from swarmlet.cli.values import parse_moment, parse_uint, short_id
+
+ALL_LINES = -1
+SORTED_BYTES_MAX = 64 << 20
+_LINE_BYTES = 500
+"""The memory that a line takes besides its text."""
+_log_flags = together(
+    BoolFlag.option("--details", help="Show extra details provided to logs"),
+    BoolFlag.option("-f", "--follow", help="Follow log output"),
+    BoolFlag.option("--no-resolve", help="Do not map IDs to Names in output"),
+    BoolFlag.option("--no-task-ids", help="Do not include task IDs in output"),
+    BoolFlag.option("--no-trunc", help="Do not truncate output"),
+    BoolFlag.option("--raw", help="Do not neatly format logs"),
+    click.option(
+        "--since",
+        metavar="string",
+        help='Show logs since timestamp ("2013-01-02T13:23:37Z") or relative ("42m")',
+    ),
+    click.option(
+        "-n",
+        "--tail",
+        metavar="string",
+        default="all",
+        help='Number of lines to show from the end of each task\'s log (default "all")',
+    ),
+    BoolFlag.option("-t", "--timestamps", help="Show timestamps"),
+)
+
+
+@click.command("logs", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))
+@_log_flags
+@click.pass_obj
+def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Fetch the logs of a service or task
+
+    A task is named as `service ps` does, by its slot (web.1), or by its ID.
+    """
+    request = pb.ServiceLogsRequest(reference=args[0], options=_wanted(given))
+    client = options.connect()
+    write_logs(client, request, given, [_service_of(client, args[0], raw=given["raw"])])
+
+
+@click.command("logs", cls=Command, usage="[OPTIONS] STACK", completes=names("stacks"))
+@_log_flags
+@click.pass_obj
+def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Fetch the logs of a stack's services
+
+    With --follow also of those that the stack gets later.
+    """
+    chosen = stack_filter(args[0])
+    request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=_wanted(given))
+    client = options.connect()
+    services = client.find(pb.Service, chosen)
+    if not services:
+        raise CliError(f"nothing found in stack: {args[0]}")
+    write_logs(client, request, given, services)
+
+
+def _wanted(given: Mapping[str, Any]) -> pb.LogOptions:
+    """Raises CliError for an invalid --tail or --since."""
+    tail, since = given["tail"], given["since"]
+    options = pb.LogOptions(
+        follow=given["follow"], stdout=True, stderr=True, tail=ALL_LINES, details=given["details"]
+    )
+    flag = "--tail"
+    try:
+        if tail not in ("all", ""):
+            options.tail = parse_uint(tail)
+        flag = "--since"
+        if since:
+            options.since.FromDatetime(parse_moment(since, datetime.now(UTC)))
+    except ValueError as error:
+        raise CliError(f"invalid value for {flag}: {error}") from None
+    return options
+
+
+def write_logs(
+    client: Client,
+    request: pb.ServiceLogsRequest,
+    given: Mapping[str, Any],
+    services: Sequence[pb.Service],
+) -> None:
+    """Prints lines until the stream ends, as the flags say; prefixes are aligned to the names of `services`.
+
+    Existing lines are sorted by time across all tasks; with `follow`, new lines are printed as they
+    arrive.
+
+    When the leader that collects the lines is lost, the next one continues from there. Ends the
+    command with status 1 when lines are missing, unless they may have arrived since (`follow`).
+    """
+    prefix = _prefixes(client, given, services)
+    position = LogPosition(request.options, datetime.now(UTC))
+    has_begun = False
+    told: set[str] = set()
+
+    def ask() -> pb.ServiceLogsRequest:
+        asked = pb.ServiceLogsRequest()
+        asked.CopyFrom(request)
+        if has_begun:
+            asked.options.CopyFrom(position.resumed())
+        return asked
+
+    def lines() -> Iterator[pb.LogLine]:
+        nonlocal has_begun
+        for response in client.stream(client.control.ServiceLogs, ask):
+            has_begun = True
+            for warning in response.warnings:
+                if warning not in told:
+                    told.add(warning)
+                    click.echo(warning, err=True)
+            yield from position.new_of(response.lines)
+
+    for line in lines() if request.options.follow else by_time(lines()):
+        _write(line, prefix, given)
+    if told and not request.options.follow:
+        raise click.exceptions.Exit(1)
+
+
+def by_time(lines: Iterable[pb.LogLine]) -> Iterator[pb.LogLine]:
+    """Sorts lines by time, as far as they fit into memory.
+
+    Lines that came before an error are yielded before it is raised.
+    """
+    waiting: list[tuple[int, int, pb.LogLine]] = []
+    waiting_bytes = 0
+    problem: Exception | None = None
+    try:
+        for number, line in enumerate(lines):
+            heappush(waiting, (line.timestamp.ToNanoseconds(), number, line))
+            waiting_bytes += len(line.data) + _LINE_BYTES
+            while waiting_bytes > SORTED_BYTES_MAX:
+                *_, earliest = heappop(waiting)
+                waiting_bytes -= len(earliest.data) + _LINE_BYTES
+                yield earliest
+    except Exception as error:
+        problem = error
+    while waiting:
+        yield heappop(waiting)[2]
+    if problem is not None:
+        raise problem
+
+
+def _service_of(client: Client, reference: str, *, raw: bool) -> pb.Service:
+    """The service that `reference` names, itself or by a task or slot. Raises CliError if there is none."""
+
+    def get(wanted: str) -> pb.Service | None:
+        try:
+            return client.get(pb.Service, wanted)
+        except NotFound:
+            return None
+
+    service = get(reference)
+    if service is None and "." in reference:
+        service = get(reference.partition(".")[0]) or get(reference.rpartition(".")[0])
+    if service is None:
+        try:
+            task = client.get(pb.Task, reference)
+        except NotFound:
+            raise CliError(f"no such task or service: {reference}") from None
+        # The tasks of a removed service may still exist.
+        service = get(task.service_id) or pb.Service(id=task.service_id)
+        service.spec.task_template.CopyFrom(task.spec)
+        service.spec.mode.replicated.replicas = task.slot
+    if service.spec.task_template.container_spec.tty and not raw:
+        raise CliError("tty service logs only supported with --raw")
+    return service
+
+
+def _prefixes(
+    client: Client, given: Mapping[str, Any], services: Sequence[pb.Service]
+) -> Callable[[pb.LogLine], str]:
+    if given["raw"]:
+        return lambda _line: ""
+    names = Names() if given["no_resolve"] else Names.fetch(client)
+    width = max(len(f"{names.service(s.id)}.{s.spec.mode.replicated.replicas}") for s in services)
+    known: dict[tuple[str, str], str] = {}
+
+    def slot_of(task_id: str) -> int:
+        try:
+            return client.get(pb.Task, task_id).slot
+        except NotFound:
+            # It has been reaped; the line is still worth showing.
+            return 0
+
+    def prefix(line: pb.LogLine) -> str:
+        key = (line.task_id, line.node_id)
+        if key not in known:
+            name = f"{names.service(line.service_id)}.{slot_of(line.task_id)}"
+            pad = " " * (width - len(name))
+            if not given["no_task_ids"]:
+                name += f".{line.task_id if given['no_trunc'] else short_id(line.task_id)}"
+            known[key] = f"{name}@{names.node(line.node_id)}{pad}    | "
+        return known[key]
+
+    return prefix
+
+
+def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], given: Mapping[str, Any]) -> None:
+    out = sys.stderr if line.stream == pb.LOG_STREAM_STDERR else sys.stdout
+    head = f"{_timestamp(line)} " if given["timestamps"] else ""
+    head += prefix(line)
+    if given["details"]:
+        head += ",".join(f"{key}={value}" for key, value in sorted(line.details.items())) + " "
+    click.echo(one_line(head).encode() + line.data, file=out)
+
+
+def _timestamp(line: pb.LogLine) -> str:
+    at = datetime.fromtimestamp(line.timestamp.seconds, UTC)
+    return f"{at:%Y-%m-%dT%H:%M:%S}.{line.timestamp.nanos:09d}Z"

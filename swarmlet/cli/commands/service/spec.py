@@ -1,0 +1,288 @@
+"""From the flags of `service create` to the ServiceSpec that Docker's client would send.
+
+`Given` is what the command line gave, by parameter name; absent flags are None or
+(). Nothing here fills in the cluster's defaults or resolves names: control does.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.capabilities import capabilities
+from swarmlet.api.defaults import RESTART_DELAY_NS, UPDATE_MONITOR_NS
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.jobs import is_job, job_of
+from swarmlet.cli.commands.service.privileges import set_privileges
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.requests import set_given, warn
+from swarmlet.registry.reference import with_tag
+from swarmlet.util.textfile import decode
+
+AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
+
+Given = Mapping[str, Any]
+
+# The fields that flags set as they are, by the flags' names.
+_HEALTH = {
+    "health_interval": "interval_ns",
+    "health_timeout": "timeout_ns",
+    "health_retries": "retries",
+    "health_start_period": "start_period_ns",
+    "health_start_interval": "start_interval_ns",
+}
+CONTAINER = {
+    "hostname": "hostname",
+    "init": "init",
+    "workdir": "dir",
+    "user": "user",
+    "stop_signal": "stop_signal",
+    "tty": "tty",
+    "read_only": "read_only",
+    "isolation": "isolation",
+    "oom_score_adj": "oom_score_adj",
+    "stop_grace_period": "stop_grace_period_ns",
+}
+PLACEMENT = {
+    "replicas_max_per_node": "max_replicas",
+    "pin_volumes": "pin_volumes",
+    "sticky_volumes": "sticky_volumes",
+    "sticky_wait": "sticky_wait_ns",
+}
+_RESTART = {
+    "restart_condition": "condition",
+    "restart_delay": "delay_ns",
+    "restart_max_attempts": "max_attempts",
+    "restart_max_delay": "max_delay_ns",
+    "restart_window": "window_ns",
+}
+_ROLLOUT = {
+    "parallelism": "parallelism",
+    "delay": "delay_ns",
+    "monitor": "monitor_ns",
+    "failure_action": "failure_action",
+    "max_failure_ratio": "max_failure_ratio",
+    "order": "order",
+}
+_SCHEDULE = {
+    "cron": "cron",
+    "cron_timezone": "time_zone",
+    "cron_concurrency": "concurrency",
+    "cron_missed": "missed",
+}
+
+
+def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
+    """Raises CliError for flags that contradict each other."""
+    spec = pb.ServiceSpec(name=given["name"] or "", mode=_mode(given))
+    set_schedule(spec.mode, given)
+    spec.labels.update(key_values(given["label"]))
+    spec.endpoint_spec.mode = pb.ENDPOINT_MODE_VIP
+    set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
+    for ports in given["publish"]:
+        spec.endpoint_spec.ports.extend(ports)
+    set_rollouts(spec, given)
+    task = spec.task_template
+    _fill_container(task.container_spec, given, image, args)
+    set_resources(task.resources, given)
+    task.resources.limits.SetInParent()
+    task.resources.reservations.SetInParent()
+    task.resources.reservations.generic_resources.extend(given["generic_resource"])
+    set_restart(task, given)
+    task.placement.SetInParent()
+    task.placement.constraints.extend(given["constraint"])
+    task.placement.preferences.extend(given["placement_pref"])
+    set_given(task.placement, given, PLACEMENT)
+    set_log_driver(task, given)
+    task.networks.extend(sorted(given["network"], key=lambda network: str(network.target)))
+    return spec
+
+
+def _fill_container(container: pb.ContainerSpec, given: Given, image: str, args: Sequence[str]) -> None:
+    container.image = with_tag(image)
+    container.args.extend(args)
+    container.command.extend(given["entrypoint"] or ())
+    container.env.extend(environment(given["env_file"], given["env"]))
+    container.labels.update(key_values(given["container_label"]))
+    container.groups.extend(given["group"])
+    container.mounts.extend(given["mount"])
+    container.hosts.extend(given["host"])
+    # Docker's client always sends it.
+    container.init = False
+    container.dns_config.SetInParent()
+    container.dns_config.nameservers.extend(given["dns"])
+    container.dns_config.search.extend(given["dns_search"])
+    container.dns_config.options.extend(given["dns_option"])
+    container.sysctls.update(key_values(given["sysctl"]))
+    container.ulimits.extend(sorted({u.name: u for u in given["ulimit"]}.values(), key=lambda u: str(u.name)))
+    container.secrets.extend(_distinct(given["secret"], "secret"))
+    container.configs.extend(_distinct(given["config"], "config"))
+    added = capabilities(given["cap_add"])
+    container.capability_add.extend(sorted(added))
+    container.capability_drop.extend(sorted(capabilities(given["cap_drop"]) - added))
+    set_given(container, given, CONTAINER)
+    set_privileges(container, given)
+    if given["device"]:
+        container.privileges.devices.extend(given["device"])
+    set_health(container, given)
+
+
+def _are_given(given: Given, flags: Iterable[str]) -> bool:
+    return any(given[flag] is not None for flag in flags)
+
+
+def set_autoscale(mode: pb.ServiceMode, autoscale: pb.Autoscale) -> None:
+    """Sets autoscaling, and brings the replicas within its bounds. A maximum of 0 turns it off."""
+    if mode.WhichOneof("mode") != "replicated":
+        raise CliError(AUTOSCALE_REFUSAL)
+    if not autoscale.max:
+        mode.replicated.ClearField("autoscale")
+        return
+    mode.replicated.autoscale.CopyFrom(autoscale)
+    mode.replicated.replicas = min(max(mode.replicated.replicas, autoscale.min), autoscale.max)
+
+
+def _mode(given: Given) -> pb.ServiceMode:
+    mode = given["mode"] or "replicated"
+    replicas, concurrent = given["replicas"], given["max_concurrent"]
+    if mode not in ("replicated", "global", "replicated-job", "global-job"):
+        raise CliError(
+            f"Unknown mode: {mode}, only replicated, global, replicated-job and global-job supported"
+        )
+    if mode.startswith("global") and replicas is not None:
+        raise CliError("replicas can only be used with replicated or replicated-job mode")
+    if mode.startswith("global") and given["replicas_max_per_node"]:
+        raise CliError("replicas-max-per-node can only be used with replicated or replicated-job mode")
+    if mode != "replicated" and given["autoscale"]:
+        raise CliError(AUTOSCALE_REFUSAL)
+    if mode != "replicated-job" and concurrent is not None:
+        raise CliError("max-concurrent can only be used with replicated-job mode")
+    if mode == "global":
+        mode_message = pb.ServiceMode()
+        # A keyword of Python: the field can only be named in a string.
+        getattr(mode_message, "global").SetInParent()
+        return mode_message
+    if mode == "global-job":
+        return pb.ServiceMode(global_job=pb.GlobalJobMode())
+    if mode == "replicated":
+        mode_message = pb.ServiceMode(replicated=pb.ReplicatedMode(replicas=replicas))
+        if given["autoscale"]:
+            set_autoscale(mode_message, given["autoscale"])
+        return mode_message
+    return pb.ServiceMode(
+        replicated_job=pb.ReplicatedJobMode(
+            max_concurrent=replicas if concurrent is None else concurrent, total_completions=replicas
+        )
+    )
+
+
+def set_schedule(mode: pb.ServiceMode, given: Given) -> None:
+    if not _are_given(given, _SCHEDULE):
+        return
+    if not is_job(mode):
+        raise CliError("cron can only be used with replicated-job or global-job mode")
+    job = job_of(mode)
+    if given["cron"] is None and not job.HasField("schedule"):
+        raise CliError("cron-concurrency, cron-missed and cron-timezone can only be used with cron")
+    job.schedule.SetInParent()
+    set_given(job.schedule, given, _SCHEDULE)
+
+
+def environment(files: Sequence[str], entries: Iterable[str]) -> list[str]:
+    """The files' variables, then the flags'; the last of a name wins. Raises CliError."""
+    variables: dict[str, str] = {}
+    for entry in (*_env_files(files), *entries):
+        name = entry.partition("=")[0]
+        if variables.get(name) != entry:
+            variables.pop(name, None)
+            variables[name] = entry
+    return list(variables.values())
+
+
+def _env_files(paths: Sequence[str]) -> Iterable[str]:
+    if not paths:
+        return
+    from swarmlet.compose.diagnostics import Findings
+    from swarmlet.compose.envfile import variables_in
+
+    for path in paths:
+        findings = Findings()
+        try:
+            text = decode(Path(path).read_bytes(), path)
+            yield from variables_in(text, path, os.environ, findings)
+            findings.check()
+        except OSError as error:
+            raise CliError(f"open {path}: {error.strerror}") from None
+        except (ValueError, InvalidArgument) as error:
+            raise CliError(str(error)) from None
+        warn(findings.surprises())
+
+
+def set_health(container: pb.ContainerSpec, given: Given) -> None:
+    health = container.healthcheck
+    is_changed = _are_given(given, ("health_cmd", *_HEALTH))
+    if given["no_healthcheck"]:
+        if is_changed:
+            raise CliError("--no-healthcheck conflicts with --health-* options")
+        health.CopyFrom(pb.HealthConfig(test=["NONE"]))
+    elif is_changed or given["no_healthcheck"] is not None:
+        if list(health.test) == ["NONE"]:
+            del health.test[:]
+        if given["health_cmd"] is not None:
+            health.test[:] = ["CMD-SHELL", given["health_cmd"]] if given["health_cmd"] else []
+        set_given(health, given, _HEALTH)
+
+
+def set_resources(resources: pb.ResourceRequirements, given: Given) -> None:
+    limits = {"limit_cpu": "nano_cpus", "limit_memory": "memory_bytes", "limit_pids": "pids"}
+    set_given(resources.limits, given, limits)
+    set_given(resources.reservations, given, {"reserve_cpu": "nano_cpus", "reserve_memory": "memory_bytes"})
+    set_given(resources, given, {"memory_swap": "swap_bytes", "memory_swappiness": "memory_swappiness"})
+
+
+def set_restart(task: pb.TaskSpec, given: Given) -> None:
+    if not _are_given(given, _RESTART):
+        return
+    policy = task.restart_policy
+    if not task.HasField("restart_policy"):
+        policy.condition = pb.RESTART_CONDITION_ANY
+        policy.delay_ns = RESTART_DELAY_NS
+        policy.max_attempts = 0
+    set_given(policy, given, _RESTART)
+
+
+def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
+    """How updates and rollbacks go. Raises CliError for a job."""
+    for prefix, config in (("update", spec.update_config), ("rollback", spec.rollback_config)):
+        fields = {f"{prefix}_{flag}": name for flag, name in _ROLLOUT.items()}
+        if not _are_given(given, fields):
+            continue
+        if is_job(spec.mode):
+            raise CliError("update and rollback configuration is not supported for jobs")
+        if not spec.HasField(f"{prefix}_config"):  # type: ignore[arg-type]
+            config.parallelism = 1
+            config.monitor_ns = UPDATE_MONITOR_NS
+        set_given(config, given, fields)
+
+
+def set_log_driver(task: pb.TaskSpec, given: Given) -> None:
+    if given["log_driver"]:
+        task.log_driver.CopyFrom(pb.Driver(name=given["log_driver"], options=key_values(given["log_opt"])))
+
+
+def key_values(entries: Iterable[str]) -> dict[str, str]:
+    """`KEY=VALUE` or `KEY` alone, which has an empty value."""
+    return {key: value for key, _, value in (entry.partition("=") for entry in entries)}
+
+
+def _distinct(references: Sequence[Any], what: str) -> Sequence[Any]:
+    seen: set[str] = set()
+    for reference in references:
+        if reference.file.name in seen:
+            name = getattr(reference, f"{what}_name")
+            raise CliError(f"duplicate {what} target for {name} not allowed")
+        seen.add(reference.file.name)
+    return references

@@ -1,0 +1,274 @@
+"""Applies the flags of `service update` to a service's spec.
+
+Works on the spec as read from the cluster; lists are kept sorted where Docker sorts them, so that
+an update without changes does not replace tasks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence, Sequence
+from operator import attrgetter
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.capabilities import ALL_CAPABILITIES, capabilities
+from swarmlet.api.jobs import is_job, job_of
+from swarmlet.cli.commands.service.port_removal import without
+from swarmlet.cli.commands.service.privileges import set_privileges
+from swarmlet.cli.commands.service.spec import (
+    CONTAINER,
+    PLACEMENT,
+    Given,
+    key_values,
+    set_autoscale,
+    set_health,
+    set_log_driver,
+    set_resources,
+    set_restart,
+    set_rollouts,
+    set_schedule,
+)
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.requests import set_given
+
+_MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout")
+
+
+def changed_beside_rollback(given: Given) -> bool:
+    return any(value not in (None, ()) for flag, value in given.items() if flag not in _MAY_GO_WITH_ROLLBACK)
+
+
+def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb.PortConfig] = ()) -> None:
+    """Changes `spec` in place. Raises CliError for changes that are not possible.
+
+    `assigned_ports` are the spec's ports with the numbers that the cluster chose.
+    """
+    task = spec.task_template
+    container = task.container_spec
+    _merge(spec.labels, given, "label")
+    if given["force"]:
+        task.force_update += 1
+    _update_container(container, given)
+    set_resources(task.resources, given)
+    _update_generic_resources(task, given)
+    set_restart(task, given)
+    _update_placement(task, given)
+    _update_networks(task, given)
+    _update_mode(spec.mode, given)
+    set_rollouts(spec, given)
+    set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
+    if given["publish_add"] or given["publish_rm"]:
+        _update_ports(spec.endpoint_spec, given, assigned_ports)
+    set_log_driver(task, given)
+
+
+def removed_in_vain(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:
+    """The removals that match nothing in `spec`, each by its flag and its position there.
+
+    Leaves out those for which `apply_update` raises an error.
+    """
+    nothing = {flag: () if isinstance(value, tuple) else None for flag, value in given.items()}
+
+    def after_removing(flag: str, text: str) -> pb.ServiceSpec:
+        left = pb.ServiceSpec()
+        left.CopyFrom(spec)
+        apply_update(left, {**nothing, flag: (text,)})
+        return left
+
+    for flag in given.keys() - {"generic_resource_rm", "publish_rm", "placement_pref_rm"}:
+        if flag.endswith("_rm") and given[flag]:
+            # Some lists are sorted even if there is nothing to remove.
+            as_before = after_removing(flag, "")
+            for position, text in enumerate(given[flag]):
+                if after_removing(flag, text) == as_before:
+                    yield flag, position
+
+
+def _update_container(container: pb.ContainerSpec, given: Given) -> None:
+    _merge(container.labels, given, "container_label")
+    _merge(container.sysctls, given, "sysctl")
+    set_given(container, given, CONTAINER)
+    set_privileges(container, given)
+    if _touched(given, "device"):
+        _update_keyed(container.privileges.devices, given, "device", lambda d: d.path_in_container)
+    if given["args_given"] is not None:
+        _replace(container.args, given["args_given"])
+    if given["entrypoint"] is not None:
+        _replace(container.command, given["entrypoint"])
+    _update_keyed(container.env, given, "env", lambda entry: entry.partition("=")[0])
+    _update_keyed(container.mounts, given, "mount", lambda m: m.target, lambda m: (m.source, m.target))
+    _update_keyed(container.ulimits, given, "ulimit", lambda u: u.name, lambda u: u.name)
+    _update_files(container.secrets, given, "secret")
+    _update_files(container.configs, given, "config")
+    _update_set(container.groups, given, "group")
+    _update_set(container.dns_config.nameservers, given, "dns")
+    _update_set(container.dns_config.search, given, "dns_search")
+    _update_set(container.dns_config.options, given, "dns_option")
+    _update_hosts(container, given)
+    set_health(container, given)
+    _update_capabilities(container, given)
+
+
+def _touched(given: Given, name: str) -> bool:
+    return bool(given[f"{name}_add"] or given[f"{name}_rm"])
+
+
+def _replace(target: MutableSequence[Any], items: Iterable[Any]) -> None:
+    kept = list(items)
+    del target[:]
+    target.extend(kept)
+
+
+def _merge(field: MutableMapping[str, str], given: Given, name: str) -> None:
+    for key in key_values(given[f"{name}_rm"]):
+        field.pop(key, None)
+    field.update(key_values(given[f"{name}_add"]))
+
+
+def _update_keyed(
+    field: MutableSequence[Any],
+    given: Given,
+    name: str,
+    key: Callable[[Any], str],
+    order: Callable[[Any], Any] | None = None,
+) -> None:
+    """Removes by key, adds or replaces by key; keeps the order unless `order` sorts."""
+    if not _touched(given, name):
+        return
+    removed = set(given[f"{name}_rm"])
+    entries = {key(entry): entry for entry in field if key(entry) not in removed}
+    entries.update({key(entry): entry for entry in given[f"{name}_add"]})
+    _replace(field, sorted(entries.values(), key=order) if order else entries.values())
+
+
+def _update_files(field: MutableSequence[Any], given: Given, name: str) -> None:
+    """Secrets or configs: removed by name, but one of them may be in several files."""
+    if not _touched(given, name):
+        return
+    name_of = attrgetter(f"{name}_name")
+    kept = [reference for reference in field if name_of(reference) not in given[f"{name}_rm"]]
+    files = {(name_of(each), each.file.name): each for each in (*kept, *given[f"{name}_add"])}
+    _replace(field, files.values())
+
+
+def _update_set(field: MutableSequence[str], given: Given, name: str) -> None:
+    if _touched(given, name):
+        _replace(field, sorted({*field, *given[f"{name}_add"]} - set(given[f"{name}_rm"])))
+
+
+def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
+    """Entries are "IP HOST [ALIAS...]"; a removal names a host, or a host and its address."""
+    if not _touched(given, "host"):
+        return
+    removals = [entry.partition(":")[::2] for entry in given["host_rm"]]
+    kept: list[str] = []
+    for entry in container.hosts:
+        address, *names = entry.split()
+        names = [n for n in names if not any(n == host and ip in ("", address) for host, ip in removals)]
+        if names:
+            kept.append(" ".join((address, *names)))
+    _replace(container.hosts, dict.fromkeys((*kept, *given["host_add"])))
+
+
+def _update_capabilities(container: pb.ContainerSpec, given: Given) -> None:
+    """Adding what was dropped only undoes the drop, and the other way round; adding wins."""
+    if not (given["cap_add"] or given["cap_drop"]):
+        return
+    adding, dropping = capabilities(given["cap_add"]), capabilities(given["cap_drop"])
+    added = set() if "RESET" in adding else capabilities(container.capability_add)
+    dropped = set() if "RESET" in dropping else capabilities(container.capability_drop)
+    adding, dropping = adding - {"RESET"}, dropping - {"RESET"} - adding
+    undone_adds, undone_drops = added & dropping, dropped & adding
+    added = (added - undone_adds) | (adding - undone_drops)
+    dropped = (dropped - undone_drops) | (dropping - undone_adds)
+    _replace(container.capability_add, _capability_list(added))
+    _replace(container.capability_drop, _capability_list(dropped))
+
+
+def _capability_list(names: set[str]) -> list[str]:
+    return [ALL_CAPABILITIES] if ALL_CAPABILITIES in names else sorted(names)
+
+
+def _update_generic_resources(task: pb.TaskSpec, given: Given) -> None:
+    if not _touched(given, "generic_resource"):
+        return
+    resources = task.resources.reservations.generic_resources
+    kinds = {r.discrete.kind: r for r in resources}
+    for kind in given["generic_resource_rm"]:
+        if kind not in kinds:
+            raise CliError(f"could not find generic-resource `{kind}` to remove it")
+        del kinds[kind]
+    kinds.update({r.discrete.kind: r for r in given["generic_resource_add"]})
+    _replace(resources, [kinds[kind] for kind in sorted(kinds)])
+
+
+def _update_placement(task: pb.TaskSpec, given: Given) -> None:
+    if _touched(given, "constraint"):
+        removed = set(map(_compact, given["constraint_rm"]))
+        kept = {c for c in task.placement.constraints if _compact(c) not in removed}
+        added = set(given["constraint_add"]) - set(given["constraint_rm"])
+        _replace(task.placement.constraints, sorted(kept | added))
+    set_given(task.placement, given, PLACEMENT)
+    if _touched(given, "placement_pref"):
+        descriptors = {p.spread.spread_descriptor for p in given["placement_pref_rm"]}
+        others = [p for p in task.placement.preferences if p.spread.spread_descriptor not in descriptors]
+        _replace(task.placement.preferences, [*others, *given["placement_pref_add"]])
+
+
+def _compact(constraint: str) -> str:
+    """`node.role == worker` is written with and without blanks."""
+    return re.sub(r"\s*([=!]=)\s*", r"\1", constraint.strip())
+
+
+def _update_networks(task: pb.TaskSpec, given: Given) -> None:
+    if not _touched(given, "network"):
+        return
+    removed = set(given["network_rm"])
+    kept = [network for network in task.networks if network.target not in removed]
+    # A network that is there twice is refused by the cluster, which knows its name.
+    networks = (*kept, *given["network_add"])
+    _replace(task.networks, sorted(networks, key=lambda network: str(network.target)))
+
+
+def _update_mode(mode: pb.ServiceMode, given: Given) -> None:
+    kind = mode.WhichOneof("mode")
+    if given["replicas"] is not None:
+        set_replicas(mode, given["replicas"], "replicas can only be used with replicated mode")
+    if given["autoscale"] is not None:
+        set_autoscale(mode, given["autoscale"])
+    if given["max_concurrent"] is not None:
+        if kind != "replicated_job":
+            raise CliError("max-concurrent can only be used with replicated-job mode")
+        mode.replicated_job.max_concurrent = given["max_concurrent"]
+    if is_job(mode) and given["cron"] == "":
+        job_of(mode).ClearField("schedule")
+    else:
+        set_schedule(mode, given)
+
+
+def set_replicas(mode: pb.ServiceMode, replicas: int, refusal: str) -> None:
+    """Raises CliError with `refusal` for a service without a number of tasks."""
+    kind = mode.WhichOneof("mode")
+    if kind == "replicated":
+        mode.replicated.replicas = replicas
+    elif kind == "replicated_job":
+        mode.replicated_job.total_completions = replicas
+    else:
+        raise CliError(refusal)
+
+
+def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb.PortConfig]) -> None:
+    def identity(port: pb.PortConfig) -> tuple[int, int, int, int]:
+        return port.published_port, port.target_port, port.protocol, port.publish_mode
+
+    kept = without(endpoint.ports, given["publish_rm"], assigned)
+    ports = {identity(port): port for port in kept}
+    for added in given["publish_add"]:
+        ports.update({identity(port): port for port in added})
+
+    def in_dockers_order(port: pb.PortConfig) -> str:
+        protocol, mode = pb.PortProtocol.Name(port.protocol), pb.PublishMode.Name(port.publish_mode)
+        return f"{port.published_port}:{port.target_port}/{protocol}/{mode}"
+
+    _replace(endpoint.ports, sorted(ports.values(), key=in_dockers_order))

@@ -1,0 +1,1 @@
+"""`swarmlet stack`: the commands. Planning and deploying are in `swarmlet.stack`."""

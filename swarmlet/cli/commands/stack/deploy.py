@@ -1,0 +1,112 @@
+"""`stack deploy` in a terminal: gives `swarmlet.stack` the daemon's socket, and shows its progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Set
+from typing import Any, TypeVar, cast
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.errors import from_code
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
+from swarmlet.cli.errors import DaemonError
+from swarmlet.cli.images import put_images
+from swarmlet.cli.output.screen import display_for
+from swarmlet.cli.wait.progress import Awaited, Waiting, drawing
+from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
+from swarmlet.compose.convert import Stack
+from swarmlet.stack.deployment import Deployment
+from swarmlet.stack.plan import make_plan
+from swarmlet.stack.state import Cluster, read_state
+
+RESOLUTIONS = ("always", "changed", "never")
+
+T = TypeVar("T")
+
+
+def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None:
+    """`given` are the command's flags. Raises SwarmletError, and CliError for services that do not run."""
+    cluster = _cluster(client)
+    state = _result(read_state(cluster, stack))
+    unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
+    plan = make_plan(stack, state, remove=unwanted if given["prune"] else (), force=given["force"])
+    put_images(client, [change.spec for change in plan.services], state.services, given)
+    see = f"stack ps {stack.name}"
+    with may_be_left(see), Waiting(client, given["wait_timeout"], see=see) as waiting:
+        progress = _Terminal(client, stack.name, waiting, given)
+        deployment = Deployment(plan, cluster, progress)
+        try:
+            _result(deployment.run())
+            if not given["detach"]:
+                _result(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
+        except KeyboardInterrupt:
+            if left := [change.spec.name for change in deployment.pending.values()]:
+                click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
+                raise click.exceptions.Exit(INTERRUPTED) from None
+            raise
+    waiting.conclude(deployment.refused.values())
+
+
+def _result(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a command has no event loop")
+
+
+def _cluster(client: Client) -> Cluster:
+    async def call(operation: str, /, **fields: Any) -> Any:
+        name = operation.title().replace("_", "")
+        way: Callable[..., Any] = client.read if operation.startswith(("get_", "list_")) else client.write
+        try:
+            return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
+        except DaemonError as error:
+            # The codes of ttRPC have the names of gRPC's.
+            raise from_code(cast(Any, error.code), str(error)) from None
+
+    return call
+
+
+class _Terminal:
+    """The `Progress` of a command."""
+
+    def __init__(self, client: Client, stack: str, waiting: Waiting, given: Mapping[str, Any]) -> None:
+        self._client = client
+        self._stack = stack
+        self._waiting = waiting
+        self._given = given
+        self._display = display_for(quiet=given["quiet"])
+        self._draw = drawing(self._display, is_alone=False)
+        self._followed: dict[str, Awaited] = {}
+
+    def say(self, text: str) -> None:
+        click.echo(text)
+
+    def warn(self, text: str) -> None:
+        click.echo(text, err=True)
+
+    async def wait_for_former_tasks(self, names: Set[str]) -> None:
+        patience, quiet = self._given["wait_timeout"], self._given["quiet"]
+        wait_for_former_tasks(self._client, self._stack, names, patience, quiet=quiet)
+
+    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        self._followed[key] = self._waiting.add(service, is_changed=is_changed, must_complete=must_complete)
+
+    def is_up(self, key: str) -> bool:
+        return key in self._followed and self._followed[key].has_come_up
+
+    def failure(self, key: str) -> str | None:
+        # The command ends with the reasons of all services.
+        return "" if key in self._followed and self._followed[key].error is not None else None
+
+    async def wait(self, is_enough: Callable[[], bool]) -> None:
+        try:
+            self._waiting.until(is_enough, self._draw)
+        finally:
+            # So that messages appear below what was drawn.
+            self._display.close()

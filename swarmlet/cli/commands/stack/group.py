@@ -1,0 +1,207 @@
+"""`swarmlet stack`: deploy, list, show and remove what a Compose file describes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
+from swarmlet.cli.framework.completion import files, for_flag, names, words
+from swarmlet.cli.framework.flags import filter_flag, format_flag, list_flags, quiet_flag, task_flags
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import echo, write_rows
+from swarmlet.cli.requests import count_stacks, filters_of, stack_filter, warn
+from swarmlet.cli.values import natural_key
+from swarmlet.cli.wait.timeout import Patience, wait_timeout_flag
+
+if TYPE_CHECKING:
+    from swarmlet.compose.project import Source
+
+_STANDARD_INPUT = "-"
+_FILES = click.option(
+    "-c",
+    "--compose-file",
+    "files",
+    multiple=True,
+    metavar="strings",
+    shell_complete=for_flag(files),
+    help='Path to a Compose file, or "-" to read from stdin',
+)
+
+DEPLOY_HELP = """Deploy a new stack or update an existing stack
+
+Example: swarmlet stack deploy -c stack.yml -c production.yml shop
+
+Waits until all services run as the file says, unless --detach is given, and fails when one
+does not. A service that depends on another with "condition: service_healthy" is created or
+changed once that one is healthy, even with --detach.
+"""
+
+
+_complete = names("stacks")
+
+
+@click.group(
+    "stack",
+    cls=Group,
+    lazy={
+        "logs": Lazy(
+            "swarmlet.cli.commands.service.logs", "stack_logs", "Fetch the logs of a stack's services"
+        )
+    },
+)
+def stack() -> None:
+    """Manage Swarm stacks"""
+
+
+@stack.command("deploy", aliases=("up",), usage="[OPTIONS] STACK", completes=_complete, help=DEPLOY_HELP)
+@_FILES
+@BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
+@BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the stack")
+@BoolFlag.option("--prune", help="Prune services that are no longer referenced")
+@quiet_flag
+@click.option(
+    "--resolve-image",
+    default="always",
+    metavar="string",
+    shell_complete=for_flag(words("always", "changed", "never")),
+    help="Query the registry to resolve image digest and supported platforms "
+    '("always", "changed", "never") (default "always")',
+)
+@wait_timeout_flag
+@BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
+@click.pass_obj
+def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.api.errors import InvalidArgument
+    from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, deploy_stack
+    from swarmlet.compose.convert import convert
+    from swarmlet.compose.limits import read_file
+    from swarmlet.compose.project import read
+    from swarmlet.compose.validation import validate
+    from swarmlet.control.validation.service_spec import validate_name
+
+    name = _stack_name(args[0])
+    if given["resolve_image"] not in RESOLUTIONS:
+        raise CliError(f"Invalid option {given['resolve_image']} for flag --resolve-image")
+    try:
+        # The names of its services begin with the stack's name.
+        validate_name(name)
+    except InvalidArgument as error:
+        is_file = name.endswith((".yml", ".yaml"))
+        hint = f'. Did you mean "swarmlet stack deploy -c {name} STACK"?' if is_file else ""
+        raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
+    project = read(*_sources(files), read_file)
+    try:
+        wanted = convert(project, name)
+        validate(project, wanted)
+    finally:
+        warn(project.warnings)
+    deploy_stack(options.connect(), wanted, given)
+
+
+@stack.command("config")
+@_FILES
+@BoolFlag.option("--skip-interpolation", help="Skip interpolation and output only merged config")
+def config(files: tuple[str, ...], skip_interpolation: bool) -> None:
+    """Outputs the final config file, after doing merges and interpolations"""
+    from swarmlet.compose.limits import read_file
+    from swarmlet.compose.output import write
+    from swarmlet.compose.project import read
+
+    interpolated = not skip_interpolation
+    project = read(*_sources(files), read_file, interpolated=interpolated)
+    project.findings.check()
+    warn(project.warnings)
+    click.echo(write(project, interpolated=interpolated), nl=False)
+
+
+@stack.command("ls")
+@format_flag
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None) -> None:
+    """List stacks"""
+    counts = count_stacks(options.connect())
+    rows = [{"Name": name, "Services": str(counts[name])} for name in sorted(counts, key=natural_key)]
+    write_rows(rows, {"Name": "NAME", "Services": "SERVICES"}, template=template)
+
+
+@stack.command("ps", usage="[OPTIONS] STACK", completes=_complete)
+@filter_flag
+@format_flag
+@task_flags
+@click.pass_obj
+def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **given: Any) -> None:
+    """List the tasks in the stack"""
+    from swarmlet.cli.output.tasks import write_tasks
+
+    name = _stack_name(args[0])
+    client = options.connect()
+    tasks = client.find(pb.Task, *filters_of(filters), stack_filter(name))
+    if not tasks:
+        raise CliError(f"nothing found in stack: {name}")
+    write_tasks(client, tasks, **given)
+
+
+@stack.command("services", usage="[OPTIONS] STACK", completes=_complete)
+@list_flags
+@click.pass_obj
+def services(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    filters: tuple[str, ...],
+    template: str | None,
+    quiet: bool,
+) -> None:
+    """List the services in the stack"""
+    from swarmlet.cli.commands.service.group import write_services
+
+    name = _stack_name(args[0])
+    client = options.connect()
+    found = client.find(pb.Service, *filters_of(filters), stack_filter(name), status=not quiet)
+    if found:
+        write_services(found, template=template, quiet=quiet)
+    else:
+        echo(f"Nothing found in stack: {name}", err=True)
+
+
+@stack.command("rm", aliases=("down",), usage="[OPTIONS] STACK [STACK...]", completes=_complete)
+@BoolFlag.option("-d", "--detach", help="Do not wait for tasks to end, and keep the networks that they use")
+@wait_timeout_flag
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: Patience | None) -> None:
+    """Remove one or more stacks"""
+    from swarmlet.cli.commands.stack.remove import remove_stacks
+
+    names = [_stack_name(name) for name in args]
+    remove_stacks(options.connect(), names, wait_timeout, detach=detach)
+
+
+def _stack_name(text: str) -> str:
+    if not text.strip(" \t\n'\""):
+        raise CliError(f'invalid stack name: "{text}"')
+    return text
+
+
+def _sources(files: Iterable[str]) -> tuple[list[Source], Mapping[str, str], Path]:
+    """The texts, the environment, and the directory for relative paths."""
+    from swarmlet.compose.limits import read_file, read_stream
+    from swarmlet.compose.project import Source, read_text
+
+    names = [name for text in files for name in text.split(",")]
+    if not names:
+        raise CliError("Specify a Compose file (with --compose-file)")
+    sources = [
+        Source("stdin", read_text(Path("stdin"), lambda _: read_stream(sys.stdin.buffer)))
+        if name == _STANDARD_INPUT
+        else Source(name, read_text(Path(name), read_file))
+        for name in names
+    ]
+    directory = Path.cwd() if names[0] == _STANDARD_INPUT else Path(names[0]).absolute().parent
+    return sources, os.environ, directory

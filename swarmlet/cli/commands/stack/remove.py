@@ -1,0 +1,183 @@
+"""Removes a stack's objects, each when nothing uses it any more."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.output.screen import Display, display_for
+from swarmlet.cli.requests import noun_of, stack_filter
+from swarmlet.cli.values import short_id
+from swarmlet.cli.wait.convergence import LOOK_AGAIN_SECONDS
+from swarmlet.cli.wait.progress import Changes
+from swarmlet.cli.wait.timeout import INTERRUPTED, Patience
+
+
+def remove_stacks(client: Client, stacks: Sequence[str], patience: Patience | None, *, detach: bool) -> None:
+    """Removes all objects of the stacks. Raises CliError at the end if some of them are left.
+
+    Waits until the last task has ended, so that none runs beside what is deployed next; only then can
+    networks be removed. With `detach`, or while a node with tasks on them is down, they are left to another
+    `stack rm`.
+    """
+    unclean: dict[str, str] = {}
+    networks: dict[str, Sequence[pb.Network]] = {}
+    for stack in stacks:
+        networks[stack] = client.find(pb.Network, stack_filter(stack))
+        if not _remove_all_but_networks(client, stack, networks[stack]):
+            unclean[stack] = f"failed to remove some resources from stack: {stack}"
+    tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
+    lost: Sequence[pb.Task] = ()
+    if not detach:
+        again = f"`swarmlet stack rm {' '.join(stacks)}`"
+        every = [task for found in tasks.values() for task in found]
+        try:
+            lost = _wait_for_end(client, every, patience, again=again)
+        except KeyboardInterrupt:
+            click.echo(
+                f"The tasks continue to end in the background: run {again} again to remove what is left"
+            )
+            raise click.exceptions.Exit(INTERRUPTED) from None
+    occupied = {attachment.network.id for task in lost for attachment in task.networks_attachments}
+    for stack, found in networks.items():
+        if found and detach and tasks[stack]:
+            click.echo(f"Its networks stay: run `swarmlet stack rm {stack}` again once its tasks have ended")
+            continue
+        if kept := [network.spec.name for network in found if network.id in occupied]:
+            click.echo(
+                f"Keeping network {', '.join(kept)}, which these tasks may still use: "
+                f"run `swarmlet stack rm {stack}` again once the node is back or removed",
+                err=True,
+            )
+            found = [network for network in found if network.id not in occupied]
+        if not _remove_all(client, found):
+            unclean[stack] = f"failed to remove some resources from stack: {stack}"
+    fail_with(list(unclean.values()))
+
+
+def _remove_all_but_networks(client: Client, stack: str, networks: Sequence[pb.Network]) -> bool:
+    found = [client.find(kind, stack_filter(stack)) for kind in (pb.Service, pb.Secret, pb.Config)]
+    if not (any(found) or networks or _ending_tasks_of(client, stack)):
+        click.echo(f"Nothing found in stack: {stack}", err=True)
+    outcomes = [_remove_all(client, objects) for objects in found]
+    return all(outcomes)
+
+
+def wait_for_former_tasks(
+    client: Client, stack: str, names: AbstractSet[str], patience: Patience | None, *, quiet: bool
+) -> None:
+    """Waits until the tasks of removed services with one of these names have ended."""
+    if names:
+        former = [task for task in _ending_tasks_of(client, stack) if task.service_name in names]
+        _wait_for_end(client, former, patience, again="the command", quiet=quiet)
+
+
+def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
+    """Removes the objects, and prints which could not be removed. Returns whether all were."""
+    is_clean = True
+    for found in sorted(objects, key=lambda found: str(found.spec.name)):
+        word = noun_of(found)
+        click.echo(f"Removing {word} {found.spec.name}")
+        try:
+            client.remove(type(found), found.id)
+        except CliError as error:
+            click.echo(f"Failed to remove {word} {found.spec.name}: {error}", err=True)
+            is_clean = False
+    return is_clean
+
+
+def _ending_tasks_of(client: Client, stack: str) -> Sequence[pb.Task]:
+    """The remaining tasks of the stack's removed services."""
+    tasks = client.find(pb.Task, stack_filter(stack))
+    there = {service.id for service in client.find(pb.Service, stack_filter(stack))}
+    return [task for task in tasks if task.service_id not in there]
+
+
+def _wait_for_end(
+    client: Client, tasks: Sequence[pb.Task], patience: Patience | None, *, again: str, quiet: bool = False
+) -> Sequence[pb.Task]:
+    """Waits until the tasks, of removed services, have ended.
+
+    Does not wait for tasks on a node that is down, of which nothing is heard, but returns them. `again` is
+    what to run if the others take too long.
+    """
+    if not tasks:
+        return ()
+    lost: dict[str, pb.Task] = {}
+    left = {task.id: task for task in tasks}
+    services = {task.service_id for task in tasks}
+    deadline = time.monotonic() + _grace_seconds(tasks) + (patience or Patience()).seconds
+    display = display_for(quiet=quiet)
+    changes = Changes(client, list(services))
+    nodes = _nodes(client)
+    try:
+        while left := _without_lost(left, nodes, lost, display):
+            responses = changes.next(LOOK_AGAIN_SECONDS)
+            for response in responses:
+                _follow(left, response, services)
+            if left and not responses:
+                count = f"{len(left)} task{'s' * (len(left) > 1)}"
+                display.show("", f"Waiting for {count} to end", is_countdown=True)
+                nodes = _nodes(client)
+            if left and time.monotonic() > deadline:
+                names = ", ".join(sorted(_name(task, nodes) for task in left.values()))
+                raise CliError(f"{names} did not end in time: run {again} again later")
+    finally:
+        display.close()
+        changes.close()
+    return list(lost.values())
+
+
+def _nodes(client: Client) -> Mapping[str, pb.Node]:
+    return {node.id: node for node in client.find(pb.Node)}
+
+
+def _without_lost(
+    tasks: Mapping[str, pb.Task], nodes: Mapping[str, pb.Node], lost: dict[str, pb.Task], display: Display
+) -> dict[str, pb.Task]:
+    """The tasks whose nodes are not down; adds the others to `lost`, and prints their names."""
+    down = {key for key, node in nodes.items() if node.status.state == pb.NODE_STATE_DOWN}
+    news = [task for key, task in tasks.items() if task.node_id in down and key not in lost]
+    if news:
+        lost.update((task.id, task) for task in news)
+        names = ", ".join(sorted(_name(task, nodes) for task in news))
+        # Otherwise, the countdown would overwrite this line.
+        display.close()
+        click.echo(f"Not waiting for {names}: the node is down", err=True)
+    return {key: task for key, task in tasks.items() if task.node_id not in down}
+
+
+def _name(task: pb.Task, nodes: Mapping[str, pb.Node]) -> str:
+    if task.slot:
+        return f"{task.service_name}.{task.slot}"
+    node = nodes.get(task.node_id, pb.Node())
+    return f"{task.service_name} on {node.description.hostname or short_id(task.node_id)}"
+
+
+def _grace_seconds(tasks: Iterable[pb.Task]) -> float:
+    containers = [task.spec.container_spec for task in tasks]
+    periods_ns = [
+        each.stop_grace_period_ns if each.HasField("stop_grace_period_ns") else STOP_GRACE_PERIOD_NS
+        for each in containers
+    ]
+    return max(periods_ns) / 1e9
+
+
+def _follow(left: dict[str, pb.Task], response: pb.WatchResponse, services: AbstractSet[str]) -> None:
+    """Keeps `left` up to date: the tasks that the services still have."""
+    if response.snapshot:
+        left.clear()
+    for event in response.events:
+        task = event.object.task
+        if event.kind == pb.CHANGE_KIND_DELETE:
+            left.pop(task.id, None)
+        elif task.service_id in services:
+            left[task.id] = task

@@ -1,0 +1,1 @@
+"""`swarmlet swarm`: creating, joining and leaving a swarm; its root CA and its unlock key."""

@@ -1,0 +1,214 @@
+"""`swarmlet swarm ca`: show the swarm's root certificate, replace it, and watch that happen.
+
+Also reads the files of a root that the user brings. A key is only given by the name of its file, since every
+user of the machine can read command lines.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Command, Flag
+from swarmlet.cli.framework.flags import quiet_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.util.textfile import decode
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+LOOK_SECONDS = 0.2
+"""The pause between looks at the nodes, as in Docker."""
+FILE_BYTES_MAX = 64 * 1024
+WAITING_NAMES_MAX = 5
+
+_DIGEST = "desired root digest"
+_CERTIFICATES = "  rotated TLS certificates"
+_ROOTS = "  rotated CA certificates"
+_WAITING = "  waiting for"
+
+
+@click.command("ca", cls=Command)
+@click.option("--ca-cert", metavar="pem-file", help="Path to the PEM-formatted root CA certificate to use")
+@click.option("--ca-key", metavar="pem-file", help="Path to the PEM-formatted root CA key to use")
+@click.option(
+    "--cert-expiry",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    help="Validity period of node certificates (default 2160h0m0s)",
+)
+@BoolFlag.option(
+    "-d", "--detach", help="Exit immediately instead of waiting for the root rotation to converge"
+)
+@quiet_flag
+@BoolFlag.option(
+    "--rotate", help="Rotate the swarm CA - if no certificate or key are provided, new ones will be generated"
+)
+@click.pass_obj
+def ca(
+    options: GlobalOptions,
+    ca_cert: str | None,
+    ca_key: str | None,
+    cert_expiry: int | None,
+    detach: bool,
+    quiet: bool,
+    rotate: bool,
+) -> None:
+    """Display and rotate the root CA"""
+    if not rotate:
+        for flag, value in (("ca-cert", ca_cert), ("ca-key", ca_key), ("cert-expiry", cert_expiry)):
+            if value is not None:
+                raise CliError(f"`--{flag}` flag requires the `--rotate` flag to update the CA")
+        client = options.connect()
+        _show(client)
+        return
+    certificate, key = read_root(ca_cert, ca_key)
+
+    def edit(cluster: pb.Cluster) -> None:
+        config = cluster.spec.ca_config
+        if cert_expiry is not None:
+            config.node_cert_expiry_ns = cert_expiry
+        if certificate:
+            config.signing_ca_cert = certificate.decode("ascii")
+            config.signing_ca_key = key.decode("ascii")
+        else:
+            config.force_rotate += 1
+
+    client = options.connect()
+    client.update(pb.Cluster, None, edit)
+    if detach:
+        return
+    with may_be_left("swarm ca"):
+        _watch(client, quiet=quiet)
+    if not quiet:
+        _show(client)
+
+
+def read_root(ca_cert: str | None, ca_key: str | None) -> tuple[bytes, bytes]:
+    """The contents of both files, empty if neither is given. Raises CliError for one without the other."""
+    if ca_cert is None and ca_key is None:
+        return b"", b""
+    if ca_cert is None:
+        raise CliError("the --ca-key flag requires that a --ca-cert flag be provided as well")
+    if ca_key is None:
+        raise CliError("the --ca-cert flag requires that a --ca-key flag be provided as well")
+    return _read(ca_cert, "certificate"), _read(ca_key, "key")
+
+
+def _read(path: str, what: str) -> bytes:
+    try:
+        with Path(path).open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "not a path"
+        raise CliError(f"cannot read the CA {what} from {path}: {reason}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise CliError(f"{path} is too large to be a CA {what}")
+    try:
+        data = decode(data, path).encode()
+    except ValueError:
+        pass  # reported below
+    if b"-----BEGIN " not in data or not data.isascii():
+        raise CliError(f"{path} does not hold a CA {what} in PEM")
+    return data
+
+
+def _show(client: Client) -> None:
+    """Prints the trusted root, which can be piped, and on stderr what a rotation waits for."""
+    standing = _look(client)
+    if not standing.trusted:
+        raise CliError("No CA information available")
+    click.echo(standing.trusted.strip())
+    if standing.is_rotating:
+        click.echo(
+            f"a root rotation to {standing.digest} is in progress: {standing.certified}/{standing.total} "
+            f"nodes have a certificate from the new root{standing.waiting and '; waiting for '}"
+            f"{standing.waiting}",
+            err=True,
+        )
+
+
+@dataclass(frozen=True)
+class Standing:
+    """How far the nodes are on the way to the desired root."""
+
+    trusted: str
+    digest: str
+    is_rotating: bool
+    total: int
+    certified: int
+    trusting: int
+    waiting: str
+    """Unreachable nodes for which the rotation has to wait, in words."""
+
+    @property
+    def is_done(self) -> bool:
+        return not self.is_rotating and self.total == self.certified == self.trusting
+
+
+def _issuer(info: pb.TLSInfo) -> tuple[bytes, bytes]:
+    return info.cert_issuer_subject, info.cert_issuer_public_key
+
+
+def _names(nodes: Sequence[pb.Node]) -> str:
+    from swarmlet.api.enum_names import word_of
+
+    told = [
+        f"{n.description.hostname or n.id} ({word_of(pb.NodeState, n.status.state)})"
+        for n in nodes[:WAITING_NAMES_MAX]
+    ]
+    more = len(nodes) - len(told)
+    return ", ".join([*told, f"{more} more"] if more else told)
+
+
+def _look(client: Client) -> Standing:
+    cluster, nodes = client.get(pb.Cluster), client.find(pb.Node)
+    wanted = cluster.tls_info
+    desired = cluster.desired_root_pem or wanted.trust_root
+    done = [n for n in nodes if _issuer(n.description.tls_info) == _issuer(wanted)]
+    trusting = [n for n in nodes if n.description.tls_info.trust_root == desired]
+    stuck = [n for n in nodes if n.status.state != pb.NODE_STATE_READY and not (n in done and n in trusting)]
+    return Standing(
+        trusted=wanted.trust_root,
+        digest="sha256:" + hashlib.sha256(desired.encode()).hexdigest(),
+        is_rotating=cluster.root_rotation_in_progress,
+        total=len(nodes),
+        certified=len(done),
+        # As in Docker: until all certificates are from the new root, the old one is trusted too.
+        trusting=0 if cluster.root_rotation_in_progress else len(trusting),
+        waiting=_names(stuck),
+    )
+
+
+def _watch(client: Client, *, quiet: bool) -> None:
+    """Draws the progress until the rotation is over."""
+    from swarmlet.cli.output.screen import display_for
+
+    display = display_for(quiet=quiet)
+    has_bars = sys.stdout.isatty()
+    for name in (_DIGEST, _CERTIFICATES, _ROOTS):
+        display.prepare(name)
+    try:
+        while True:
+            standing = _look(client)
+            display.show(_DIGEST, standing.digest)
+            for name, count in ((_CERTIFICATES, standing.certified), (_ROOTS, standing.trusting)):
+                share = count / max(1, standing.total)
+                display.show(name, f"{count}/{standing.total} nodes", share=share if has_bars else None)
+            if standing.waiting:
+                display.show(_WAITING, f"{standing.waiting}: start it again, or remove it from the swarm")
+            if standing.is_done:
+                return
+            time.sleep(LOOK_SECONDS)
+    finally:
+        display.close()

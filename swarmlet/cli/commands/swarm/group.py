@@ -1,0 +1,332 @@
+"""`swarmlet swarm`: make a cluster, join one, leave it, and manage its tokens and settings."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.swarm.ca import ca, read_root
+from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Flag, Group
+from swarmlet.cli.framework.completion import files, words
+from swarmlet.cli.framework.flags import advertise_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import availability_of, set_given, warn
+from swarmlet.cli.values import (
+    DURATION,
+    parse_int,
+    parse_percent,
+    parse_positive_duration,
+    parse_uint,
+    parse_uint32,
+)
+from swarmlet.util.textfile import decode
+
+MEMBERSHIP_SECONDS = 60.0
+"""The timeout for creating a swarm on a slow host, and for joining one: neither is retried."""
+TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
+
+_DURATION = Flag("duration", parse_positive_duration, DURATION)
+_INT = Flag("int", parse_int)
+_PERCENT = Flag("percent", parse_percent)
+_UINT = Flag("uint", parse_uint)
+_UINT32 = Flag("uint", parse_uint32)
+
+
+_availability_flag = click.option(
+    "--availability",
+    metavar="string",
+    help='Availability of the node ("active", "pause", "drain") (default "active")',
+)
+_listen_flag = click.option(
+    "--listen-addr",
+    metavar="node-addr",
+    help='Listen address (format: "<ip|interface>[:port]") (default: that of the daemon)',
+)
+
+
+@click.group("swarm", cls=Group)
+def swarm() -> None:
+    """Manage Swarm"""
+
+
+@swarm.command("init")
+@advertise_flag
+@BoolFlag.option(
+    "--autolock",
+    default=None,
+    help="Enable manager autolocking (requiring an unlock key to start a stopped manager)",
+)
+@_availability_flag
+@click.option(
+    "--cert-expiry", type=_DURATION, help="Validity period of node certificates (default 2160h0m0s)"
+)
+@click.option(
+    "--data-path-port",
+    type=_UINT32,
+    help="Port number to use for data path traffic (1024 - 49151) (default 4789)",
+)
+@click.option(
+    "--default-addr-pool",
+    multiple=True,
+    metavar="ipNetSlice",
+    help="Default address pool in CIDR format (default 10.0.0.0/8)",
+)
+@click.option(
+    "--default-addr-pool-mask-length",
+    type=_UINT32,
+    help="Default address pool subnet mask length (default 24)",
+)
+@click.option("--dispatcher-heartbeat", type=_DURATION, help="Dispatcher heartbeat period (default 1s)")
+@click.option("--task-history-limit", type=_INT, help="Task history retention limit (default 5)")
+@click.option(
+    "--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots (default 10000)"
+)
+@_listen_flag
+@click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
+@click.option("--ca-cert", metavar="pem-file", help="Path to the PEM-formatted root CA certificate to use")
+@click.option("--ca-key", metavar="pem-file", help="Path to the PEM-formatted root CA key to use")
+@BoolFlag.option("--force-new-cluster", help="Force create a new cluster from current state")
+@click.pass_obj
+def init(
+    options: GlobalOptions, /, advertise_addr: str | None, force_new_cluster: bool, **given: Any
+) -> None:
+    """Initialize a swarm"""
+    certificate, key = read_root(given["ca_cert"], given["ca_key"])
+    request = pb.SwarmInitRequest(
+        advertise_addr=advertise_addr or "",
+        listen_addr=given["listen_addr"],
+        availability=availability_of(given["availability"]) if given["availability"] else None,
+        force_new_cluster=force_new_cluster,
+        cert_expiry_ns=given["cert_expiry"],
+        dispatcher_heartbeat_ns=given["dispatcher_heartbeat"],
+        task_history_limit=given["task_history_limit"],
+        snapshot_interval=given["snapshot_interval"],
+        max_snapshots=given["max_snapshots"],
+        ca_cert_pem=certificate,
+        ca_key_pem=key,
+        auto_lock=given["autolock"],
+        default_addr_pool=[p.strip() for text in given["default_addr_pool"] for p in text.split(",")],
+        subnet_size=given["default_addr_pool_mask_length"],
+        data_path_port=given["data_path_port"],
+    )
+    client = options.connect()
+    answer = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
+    to_unlock = get_unlock_key(client) if given["autolock"] else ""
+    warn(answer.warnings, "WARNING: ")
+    if answer.runtime_note:
+        click.echo(answer.runtime_note, err=True)
+    click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
+    _print_join_command("worker", answer.worker_join_token, answer.join_address)
+    click.echo(
+        "To add a manager to this swarm, run 'swarmlet swarm join-token manager' and follow the instructions."
+    )
+    if to_unlock:
+        click.echo(f"\n{how_to_unlock(to_unlock)}")
+
+
+def _print_join_command(role: str, token: str, address: str) -> None:
+    click.echo(
+        f"To add a {role} to this swarm, run the following command:\n\n"
+        f"    swarmlet swarm join --token {token} {address}\n"
+    )
+    # Not on standard output, where scripts look for the command.
+    click.echo(
+        'A plain "docker swarm join" works only after "swarmlet system install --as-docker" on that host.\n'
+        "Otherwise it reaches the bare engine, which fails with an x509 error.\n",
+        err=True,
+    )
+
+
+@swarm.command("join", usage="[OPTIONS] HOST:PORT")
+@advertise_flag
+@_availability_flag
+@_listen_flag
+@click.option(
+    "--token",
+    metavar="string",
+    help=f"Token for entry into the swarm; '-' reads it from standard input (env {TOKEN_VARIABLE})",
+)
+@click.option(
+    "--token-file", metavar="file", help="File that holds the token, to keep it out of the process list"
+)
+@click.pass_obj
+def join(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    advertise_addr: str | None,
+    availability: str | None,
+    listen_addr: str | None,
+    token: str | None,
+    token_file: str | None,
+) -> None:
+    """Join a swarm as a node and/or manager"""
+    from swarmlet.api.enum_names import word_of
+
+    request = pb.SwarmJoinRequest(
+        token=_token(token, token_file),
+        remote_address=args[0],
+        listen_addr=listen_addr or "",
+        advertise_addr=advertise_addr or "",
+        availability=availability_of(availability or "active"),
+    )
+    client = options.connect()
+    answer = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
+    if answer.runtime_note:
+        click.echo(answer.runtime_note, err=True)
+    role = word_of(pb.NodeRole, answer.role)
+    click.echo(f"This node joined a swarm as a {role}.")
+
+
+def _token(token: str | None, token_file: str | None) -> str:
+    if token and token_file:
+        raise CliError("--token and --token-file cannot be used together")
+    if token == "-":
+        return sys.stdin.readline().strip()
+    if token_file:
+        try:
+            return decode(Path(token_file).read_bytes(), token_file).strip()
+        except (OSError, ValueError) as error:
+            raise CliError(f"cannot read the token from {token_file}: {error}") from None
+    return token or os.environ.get(TOKEN_VARIABLE, "").strip()
+
+
+@swarm.command("join-token", usage="[OPTIONS] (worker|manager)", completes=words("worker", "manager"))
+@BoolFlag.option("-q", "--quiet", help="Only display token")
+@BoolFlag.option("--rotate", help="Rotate join token")
+@click.pass_obj
+def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotate: bool) -> None:
+    """Manage join tokens"""
+    role = args[0]
+    if role not in ("worker", "manager"):
+        raise CliError(f"unknown role {role}")
+    client = options.connect()
+    if rotate:
+        cluster = client.update(
+            pb.Cluster, None, rotate_worker_token=role == "worker", rotate_manager_token=role == "manager"
+        ).cluster
+        if not quiet:
+            click.echo(f"Successfully rotated {role} join token.\n")
+    else:
+        cluster = client.get(pb.Cluster)
+    token = cluster.join_tokens.worker if role == "worker" else cluster.join_tokens.manager
+    if quiet:
+        click.echo(token)
+    else:
+        _print_join_command(role, token, client.get(pb.Node, "self").manager_status.addr)
+
+
+@swarm.command("update")
+@click.option(
+    "--allow",
+    metavar="list",
+    help="Host privileges that services may use, replacing the current list: "
+    '"privileged", "devices", "security-opt", or "none"',
+)
+@BoolFlag.option("--autolock", default=None, help="Change manager autolocking setting (true|false)")
+@click.option("--cert-expiry", type=_DURATION, help="Validity period of node certificates")
+@click.option("--dispatcher-heartbeat", type=_DURATION, help="Dispatcher heartbeat period")
+@click.option(
+    "--image-cleanup",
+    type=click.Choice(["on", "off"]),
+    help="Remove unused images from nodes whose disk fills up (default on)",
+)
+@click.option(
+    "--image-cleanup-high", type=_PERCENT, help="Disk usage above which images are removed (default 85)"
+)
+@click.option(
+    "--image-cleanup-low", type=_PERCENT, help="Disk usage down to which images are removed (default 80)"
+)
+@click.option("--task-history-limit", type=_INT, help="Task history retention limit")
+@click.option("--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots")
+@click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
+@BoolFlag.option(
+    "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
+)
+@click.option(
+    "--rebalance",
+    type=click.Choice(["on", "off"]),
+    help="Spread tasks again when nodes have unequal numbers of them (default off)",
+)
+@click.pass_context
+def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
+    """Update the swarm
+
+    --allow permits these flags of services: "privileged" --privileged, also of "service exec";
+    "devices" --device and --gpus; "security-opt" each --security-opt that loosens.
+    """
+    if all(value is None for value in (allow, rebalance, *given.values())):
+        click.echo(ctx.get_help())
+        return
+
+    was_locking = False
+
+    def edit(cluster: pb.Cluster) -> None:
+        nonlocal was_locking
+        spec = cluster.spec
+        was_locking = spec.encryption_config.auto_lock_managers
+        if allow is not None:
+            spec.allowed_privileges[:] = [] if allow == "none" else sorted(set(allow.split(",")))
+        if rebalance is not None:
+            spec.orchestration.rebalance = rebalance == "on"
+        set_given(spec.ca_config, given, {"cert_expiry": "node_cert_expiry_ns"})
+        set_given(spec.dispatcher, given, {"dispatcher_heartbeat": "heartbeat_period_ns"})
+        set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
+        set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
+        set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
+        if given["image_cleanup"] is not None:
+            spec.image_cleanup.disabled = given["image_cleanup"] == "off"
+        percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
+        set_given(spec.image_cleanup, given, percents)
+        logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
+        set_given(spec.raft, given, logs)
+
+    client = ctx.obj.connect()
+    client.update(pb.Cluster, None, edit)
+    key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
+    click.echo("Swarm updated.")
+    if key:
+        click.echo(how_to_unlock(key))
+
+
+swarm.add_command(unlock)
+swarm.add_command(unlock_key)
+swarm.add_command(ca)
+
+
+@swarm.command("import", usage="[OPTIONS] FILE|-", completes=files)
+@BoolFlag.option("--with-registry-auth", help="Send registry authentication details to swarm agents")
+@click.pass_obj
+def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_auth: bool) -> None:
+    """Create the networks, configs and services of a Docker swarm
+
+    FILE has what "docker network inspect", "docker config inspect" and "docker service inspect" print of
+    them, one after the other. What has its name here already stays as it is. The secrets that services
+    use must be there: Docker does not tell their data.
+    """
+    from swarmlet.cli.commands.swarm.docker_import import read, recreate
+
+    try:
+        with click.open_file(args[0], "rb") as file:
+            found = read(decode(file.read(), args[0]))
+    except (OSError, ValueError) as error:
+        raise CliError(f"cannot read {args[0]}: {error}") from None
+    client = options.connect()
+    recreate(client, found, with_registry_auth=with_registry_auth)
+
+
+@swarm.command("leave")
+@BoolFlag.option("-f", "--force", help="Force this node to leave the swarm, ignoring warnings")
+@click.pass_obj
+def leave(options: GlobalOptions, force: bool) -> None:
+    """Leave the swarm"""
+    client = options.connect()
+    answer = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force))
+    warn(answer.warnings, "WARNING: ")
+    click.echo("Node left the swarm.")

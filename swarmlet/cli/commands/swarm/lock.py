@@ -1,0 +1,88 @@
+"""`swarmlet swarm unlock` and `unlock-key`, and functions for unlock keys in other commands.
+
+An unlock key is typed or piped, never an argument: every user of the machine can read command lines.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.util.textfile import decode
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+UNLOCK_SECONDS = 60.0
+"""A manager reads all of its state before it answers."""
+
+
+@click.command("unlock", cls=Command)
+@click.pass_obj
+def unlock(options: GlobalOptions) -> None:
+    """Unlock swarm"""
+    client = options.connect()
+    state = client.read(client.local.Info, pb.SwarmInfoRequest()).local_node_state
+    if state == pb.LOCAL_NODE_STATE_INACTIVE:
+        raise CliError("Error: This node is not part of a swarm")
+    if state != pb.LOCAL_NODE_STATE_LOCKED:
+        raise CliError("Error: swarm is not locked")
+    request = pb.SwarmUnlockRequest(unlock_key=read_unlock_key())
+    client.once(client.local.Unlock, request, UNLOCK_SECONDS)
+
+
+@click.command("unlock-key", cls=Command)
+@BoolFlag.option("-q", "--quiet", help="Only display token")
+@BoolFlag.option("--rotate", help="Rotate unlock key")
+@click.pass_obj
+def unlock_key(options: GlobalOptions, quiet: bool, rotate: bool) -> None:
+    """Manage the unlock key"""
+
+    def check(cluster: pb.Cluster) -> None:
+        if not cluster.spec.encryption_config.auto_lock_managers:
+            raise CliError("cannot rotate because autolock is not turned on")
+
+    client = options.connect()
+    if rotate:
+        client.update(pb.Cluster, None, check, rotate_unlock_key=True)
+        if not quiet:
+            click.echo("Successfully rotated manager unlock key.\n")
+    key = get_unlock_key(client)
+    if not key:
+        raise CliError("no unlock key is set")
+    click.echo(key if quiet else how_to_unlock(key))
+
+
+def get_unlock_key(client: Client) -> str:
+    """The unlock key as users type it; empty without autolock."""
+    return client.read(client.control.GetUnlockKey, pb.GetUnlockKeyRequest()).unlock_key
+
+
+def how_to_unlock(key: str) -> str:
+    return (
+        "To unlock a swarm manager after it restarts, run the `swarmlet swarm unlock`\n"
+        f"command and provide the following key:\n\n    {key}\n\n"
+        "Remember to store this key in a password manager, since without it you\n"
+        "will not be able to restart the manager."
+    )
+
+
+def read_unlock_key(file: str | None = None) -> str:
+    """Reads the key from the file, else from the terminal, else the first line of standard input."""
+    if file is not None:
+        try:
+            return decode(Path(file).read_bytes(), file).strip()
+        except (OSError, ValueError) as error:
+            raise CliError(f"cannot read the unlock key from {file}: {error}") from None
+    if sys.stdin.isatty():
+        return str(
+            click.prompt("Please enter unlock key", hide_input=True, default="", show_default=False, err=True)
+        ).strip()
+    return sys.stdin.readline().strip()

@@ -1,0 +1,1 @@
+"""`swarmlet system`: information, events, disk usage, backups and checks."""

@@ -1,0 +1,298 @@
+"""`swarmlet system`: information about this daemon, and backup, restore and checks of its state."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.daemon import state_dir_flag
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
+from swarmlet.cli.framework.flags import advertise_flag, template_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.format_template import Fields, Template
+from swarmlet.cli.requests import warn
+from swarmlet.util.textfile import decode
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
+TRANSFER_SECONDS = 600.0
+"""The timeout for a backup of any size over the local socket."""
+
+
+_ELSEWHERE = {
+    "df": Lazy("swarmlet.cli.commands.system.disk_usage", "df", "Show disk usage of every node"),
+    "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
+    "install": Lazy(
+        "swarmlet.cli.commands.install", "install", "Set up this host to run the daemon, and start it"
+    ),
+    "prune": Lazy("swarmlet.cli.commands.system.disk_usage", "prune", "Remove unused data on every node"),
+    "sockets": Lazy("swarmlet.cli.commands.system.sockets", "sockets", hidden=True),
+    "uninstall": Lazy(
+        "swarmlet.cli.commands.install", "uninstall", "Stop the daemon, and remove what install set up"
+    ),
+}
+
+
+@click.group("system", cls=Group, lazy=_ELSEWHERE)
+def system() -> None:
+    """Manage this daemon"""
+
+
+@system.command("backup", usage="[OPTIONS] FILE")
+@click.option("--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})")
+@BoolFlag.option("--unlock-key", help="Encrypt with the unlock key of the swarm instead of a passphrase")
+@BoolFlag.option("--insecure", help="Do not encrypt: anyone who reads the file can take over the swarm")
+@BoolFlag.option("-f", "--force", help="Overwrite an existing file")
+@click.pass_obj
+def backup(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    passphrase_file: str | None,
+    unlock_key: bool,
+    insecure: bool,
+    force: bool,
+) -> None:
+    """Save the state of the swarm in a file; on a manager"""
+    from swarmlet.node.backup import file_format as backupfile
+
+    path = Path(args[0])
+    flags = {"--insecure": insecure, "--unlock-key": unlock_key, "--passphrase-file": passphrase_file}
+    given = [flag for flag, value in flags.items() if value]
+    if len(given) > 1:
+        raise CliError(f"{' and '.join(given)} cannot be used together")
+    if path.exists() and not force:
+        raise CliError(f"{path} exists already; use --force to overwrite it")
+    passphrase = None if insecure or unlock_key else _passphrase(passphrase_file, is_new=True)
+    client = options.connect()
+    key = _present_unlock_key(client) if unlock_key else b""
+    header, state, warnings = _fetch(client)
+    try:
+        backupfile.write(path, backupfile.encode(header, state, passphrase, unlock_key=key), overwrite=force)
+    except FileExistsError:
+        raise CliError(f"{path} exists already; use --force to overwrite it") from None
+    except OSError as error:
+        raise CliError(f"cannot write {path}: {error.strerror}") from None
+    warn(warnings, "WARNING: ")
+    click.echo(f"Saved swarm {header.cluster_id} at raft index {header.raft_index} in {path}.")
+
+
+def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
+    """Header, state and warnings, streamed from the daemon."""
+    from swarmlet.transport.ttrpc.blocking import CallFailed
+
+    header, state = pb.BackupHeader(), bytearray()
+    warnings: list[str] = []
+    try:
+        for message in client.local.Backup(pb.BackupRequest(), timeout=TRANSFER_SECONDS):
+            warnings.extend(message.warnings)
+            if message.HasField("header"):
+                header.CopyFrom(message.header)
+            state += message.state
+    except CallFailed as error:
+        raise client.explain(error) from None
+    if len(state) != header.payload_bytes:
+        raise CliError("the backup arrived incomplete")
+    return header, bytes(state), warnings
+
+
+@system.command("restore", usage="[OPTIONS] FILE")
+@advertise_flag
+@click.option("--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})")
+@click.option(
+    "--unlock-key-file",
+    metavar="file",
+    help="File that holds the unlock key of a backup that needs one (default: prompt or standard input)",
+)
+@click.pass_obj
+def restore(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    advertise_addr: str | None,
+    passphrase_file: str | None,
+    unlock_key_file: str | None,
+) -> None:
+    """Make a swarm from a backup, with this node as its only manager"""
+    from swarmlet.ca import unlockkey
+    from swarmlet.cli.commands.swarm.lock import read_unlock_key
+    from swarmlet.node.backup import file_format as backupfile
+
+    path = Path(args[0])
+    try:
+        sealed = backupfile.read(path)
+        if sealed.needs_unlock_key:
+            state = sealed.open(unlock_key=unlockkey.from_text(read_unlock_key(unlock_key_file)))
+        else:
+            passphrase = _passphrase(passphrase_file, is_new=False) if sealed.is_encrypted else None
+            state = sealed.open(passphrase)
+    except OSError as error:
+        raise CliError(f"cannot read {path}: {error.strerror}") from None
+    client = options.connect()
+    requests = backupfile.restore_requests(sealed.header, state, advertise_addr or "")
+    answer = client.once(client.local.Restore, requests, TRANSFER_SECONDS)
+    click.echo(
+        f"Swarm {sealed.header.cluster_id} restored: current node ({answer.node_id}) is now its manager.\n\n"
+        "Its former nodes reconnect by themselves if a manager has an address that they know;\n"
+        "otherwise they have to leave and join again:\n\n"
+        f"    swarmlet swarm join --token {answer.worker_join_token} {answer.join_address}\n"
+    )
+
+
+_manager_unlock_key_flag = click.option(
+    "--unlock-key-file",
+    metavar="file",
+    help="File that holds the unlock key of a manager with autolock (default: prompt or standard input)",
+)
+
+
+@system.command("check")
+@state_dir_flag
+@_manager_unlock_key_flag
+def check(state_dir: Path, unlock_key_file: str | None) -> int:
+    """Verify the state directory of a daemon that is stopped; repair nothing"""
+    from datetime import UTC, datetime
+
+    from swarmlet.cli.commands.swarm.lock import read_unlock_key
+    from swarmlet.node.state.check import examine
+
+    is_damaged = False
+    try:
+        for finding in examine(
+            state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)
+        ):
+            is_damaged = is_damaged or finding.level == "error"
+            click.echo(f"{finding.level}: {finding.text}")
+    except OSError as error:
+        raise CliError(f"cannot read {error.filename or state_dir}: {error.strerror}") from None
+    if is_damaged:
+        click.echo('To repair the log of a manager, see "swarmlet system repair --help".', err=True)
+    return int(is_damaged)
+
+
+@system.command("repair")
+@state_dir_flag
+@BoolFlag.option("--reset", help="Start with an empty log, and get the state from the other managers again")
+@BoolFlag.option("--force-new-cluster", help="Continue as the only manager, with what is still readable")
+@_manager_unlock_key_flag
+def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_file: str | None) -> None:
+    """Replace the damaged log of a manager that is stopped
+
+    The node keeps its id and its tasks. The old files stay in the state directory.
+    """
+    from datetime import UTC, datetime
+
+    from swarmlet.cli.commands.swarm.lock import read_unlock_key
+    from swarmlet.node.backup import repair as repairs
+
+    if reset == force_new_cluster:
+        raise CliError(
+            "choose one: --reset if other managers have the swarm's state, --force-new-cluster if none has"
+        )
+    way = repairs.reset if reset else repairs.continue_alone
+    try:
+        click.echo(way(state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)))
+    except OSError as error:
+        raise CliError(f"cannot repair {error.filename or state_dir}: {error.strerror or error}") from None
+
+
+def _present_unlock_key(client: Client) -> bytes:
+    from swarmlet.ca import unlockkey
+    from swarmlet.cli.commands.swarm.lock import get_unlock_key
+
+    key = get_unlock_key(client)
+    if not key:
+        raise CliError("no unlock key is set")
+    return unlockkey.from_text(key)
+
+
+def _passphrase(file: str | None, *, is_new: bool) -> str:
+    """Reads the passphrase from the file, the environment or the terminal; never empty."""
+    if file:
+        try:
+            data = Path(file).read_bytes()
+            # A byte order mark has always been a part of the passphrase.
+            mark = codecs.BOM_UTF8.decode() if data.startswith(codecs.BOM_UTF8) else ""
+            found = mark + decode(data, file).rstrip("\n")
+        except (OSError, ValueError) as error:
+            raise CliError(f"cannot read the passphrase from {file}: {error}") from None
+    else:
+        found = os.environ.get(PASSPHRASE, "")
+    if not found and not file and sys.stdin.isatty():
+        found = click.prompt("Passphrase", hide_input=True, confirmation_prompt=is_new, err=True)
+    if not found:
+        instead = ", or use --insecure to save it unencrypted" if is_new else ""
+        raise CliError(
+            "a passphrase is needed: type it at a terminal, "
+            f"or give it with --passphrase-file or in {PASSPHRASE}{instead}"
+        )
+    return str(found)
+
+
+@system.command("info")
+@template_flag
+@click.pass_obj
+def info(options: GlobalOptions, template: str | None) -> None:
+    """Display information about this daemon and its swarm"""
+    from swarmlet.api.enum_names import word_of
+
+    client = options.connect()
+    answer = client.read(client.local.Info, pb.SwarmInfoRequest())
+    state = word_of(pb.LocalNodeState, answer.local_node_state)
+    if template:
+        fields = Fields(
+            ServerVersion=answer.version,
+            Runtime=answer.runtime,
+            Swarm=Fields(
+                NodeID=answer.node_id,
+                NodeAddr=answer.node_addr,
+                LocalNodeState=state,
+                ControlAvailable=answer.control_available,
+                Error=answer.error,
+                Warnings=list(answer.warnings),
+                WithoutOverlays=answer.without_overlays,
+                Balancer=answer.balancer,
+                NetworkRepairs=dict(sorted(answer.network_repairs.items())),
+                SessionTransport=answer.session_transport,
+                Leader=answer.leader_id,
+                FeatureLevel=answer.feature_level,
+                Cluster={"ID": answer.cluster_id} if answer.cluster_id else None,
+                Managers=len(answer.managers),
+                RemoteManagers=[{"NodeID": m.node_id, "Addr": m.address} for m in answer.managers],
+            ),
+        )
+        click.echo(Template(template).render(fields))
+        return
+    click.echo(f"Server Version: {answer.version}\nRuntime: {answer.runtime}\nSwarm: {state}")
+    if state not in ("inactive", "locked"):
+        _print_swarm(answer)
+    warn(answer.warnings, "WARNING: ")
+
+
+def _print_swarm(answer: pb.SwarmInfoResponse) -> None:
+    click.echo(f" NodeID: {answer.node_id}")
+    if answer.balancer:
+        click.echo(f" Balancer: {answer.balancer}")
+    if answer.without_overlays:
+        click.echo(f" No overlay networks: {answer.without_overlays}")
+    if answer.network_repairs:
+        repairs = (f"{kind}={count}" for kind, count in sorted(answer.network_repairs.items()))
+        click.echo(f" Network Repairs: {' '.join(repairs)}")
+    if answer.error:
+        click.echo(f" Error: {answer.error}")
+    if answer.session_transport:
+        click.echo(f" Session Transport: {answer.session_transport}")
+    click.echo(f" Is Manager: {str(answer.control_available).lower()}")
+    if answer.control_available:
+        click.echo(f" ClusterID: {answer.cluster_id}\n Managers: {len(answer.managers)}")
+        click.echo(f" Leader: {answer.leader_id or 'none'}\n Feature Level: {answer.feature_level}")
+    click.echo(f" Node Address: {answer.node_addr}\n Manager Addresses:")
+    for manager in sorted(answer.managers, key=lambda m: str(m.address)):
+        click.echo(f"  {manager.address}")

@@ -1,0 +1,97 @@
+"""`swarmlet version` and `swarmlet inspect`: commands without a noun, as in Docker."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.errors import CliError, NotFound, fail_with
+from swarmlet.cli.framework.command import Choice, Command, Flag
+from swarmlet.cli.framework.flags import template_flag
+from swarmlet.cli.options import GlobalOptions
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+_KINDS = ("service", "task", "node", "network", "secret", "config")
+
+
+@click.command("version", cls=Command)
+@template_flag
+@click.pass_obj
+def version(options: GlobalOptions, template: str | None) -> None:
+    """Show the version of this program and its daemon"""
+    from swarmlet import __version__
+    from swarmlet.cli.output.format_template import Fields, Template
+
+    system = os.uname()
+    # Only a daemon of this machine listens on its socket.
+    machine = {"Os": system.sysname.lower(), "Arch": system.machine, "KernelVersion": system.release}
+    shown = Fields(Client=Fields(Version=__version__, **machine), Server=None)
+    failure: CliError | None = None
+    try:
+        client = options.connect()
+        answer = client.read(client.local.Info, pb.SwarmInfoRequest())
+        shown["Server"] = Fields(
+            Version=answer.version, **machine, Runtime=answer.runtime, FeatureLevel=answer.feature_level
+        )
+    except CliError as error:
+        failure = error
+    if template:
+        click.echo(Template(template).render(shown))
+    else:
+        parts = [(name, part) for name, part in shown.items() if part is not None]
+        click.echo("\n\n".join(_part(name, part) for name, part in parts))
+    if failure is not None:
+        raise failure
+
+
+def _part(name: str, fields: dict[str, Any]) -> str:
+    titles = {"FeatureLevel": "Feature level", "KernelVersion": "Kernel version"}
+    platform = f"{fields['Os']}/{fields['Arch']}"
+    rows = {titles.get(key, key): value for key, value in fields.items() if key not in ("Os", "Arch")}
+    lines = (f" {key + ':':<18} {value}" for key, value in {**rows, "OS/Arch": platform}.items())
+    return "\n".join([f"{name}:", *lines])
+
+
+@click.command("inspect", cls=Command, usage="[OPTIONS] NAME|ID [NAME|ID...]")
+@template_flag
+@click.option(
+    "--type",
+    "kind",
+    type=Flag("string", Choice("type", *_KINDS)),
+    help="Only objects of this type (service, task, node, network, secret, config)",
+)
+@click.pass_context
+def inspect_any(ctx: click.Context, args: tuple[str, ...], template: str | None, kind: str | None) -> None:
+    """Return low-level information on objects
+
+    Finds services, nodes, networks, secrets and configs by name or ID, and tasks by ID.
+    """
+    options: GlobalOptions = ctx.obj
+    client = options.connect()
+    kinds = {reference: _kind_of(client, reference, [kind] if kind else _KINDS) for reference in args}
+    if tasks := [reference for reference, found in kinds.items() if found == "task"]:
+        inspect(options, tasks, lambda client, task: client.get(pb.Task, task), template=template)
+    root: Any = ctx.find_root().command
+    for each in _KINDS:
+        references = tuple(reference for reference, found in kinds.items() if found == each)
+        if references and each != "task":
+            command = root.get_command(ctx, each).get_command(ctx, "inspect")
+            ctx.invoke(command, args=references, template=template)
+    fail_with([f"no such object: {reference}" for reference, found in kinds.items() if found is None])
+
+
+def _kind_of(client: Client, reference: str, kinds: Sequence[str]) -> str | None:
+    for kind in kinds:
+        try:
+            client.get(getattr(pb, kind.capitalize()), reference)
+        except NotFound:
+            continue
+        return kind
+    return None

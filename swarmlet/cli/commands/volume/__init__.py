@@ -1,0 +1,1 @@
+"""`swarmlet volume`: the commands for the local volumes of all nodes."""

@@ -1,0 +1,166 @@
+"""`swarmlet volume`: the local volumes of all nodes, and the claims that keep tasks with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.commands.volume.transfer import export, import_archive, move, node_flag, replica_flag
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.completion import in_turn, names
+from swarmlet.cli.framework.flags import filter_flag, format_flag, template_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import filters_of, tell_each, warn
+from swarmlet.cli.values import format_size
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+_HEADERS = {"Name": "VOLUME NAME", "Node": "NODE", "Size": "SIZE", "Claim": "CLAIM", "Services": "SERVICES"}
+
+_complete = names("volumes")
+
+
+@click.group("volume", cls=Group)
+def volume() -> None:
+    """Manage the local volumes of all nodes"""
+
+
+volume.add_command(export)
+volume.add_command(import_archive)
+volume.add_command(move)
+
+
+@volume.command("ls")
+@filter_flag
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display volume names")
+@click.pass_obj
+def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
+    """List volumes: each node's copy of a name is a row"""
+    client = options.connect()
+    volumes = client.find(pb.Volume, *filters_of(filters))
+    if quiet:
+        write_rows([{"ID": name} for name in sorted({each.name for each in volumes})], _HEADERS, quiet=True)
+        return
+    # Engines take a while to count.
+    is_counted = (
+        volumes and not options.stale and (template in (None, "table", "json") or "Size" in str(template))
+    )
+    sizes = _sizes(client) if is_counted else {}
+    rows = [
+        {
+            "Name": each.name,
+            "Node": each.hostname,
+            "Size": format_size(sizes[key]) if (key := (each.node_id, each.name)) in sizes else "N/A",
+            "Claim": _claim(each),
+            "Services": ", ".join(sorted(each.services)),
+        }
+        for each in volumes
+    ]
+    write_rows(rows, _HEADERS, template=template)
+
+
+def _sizes(client: Client) -> dict[tuple[str, str], int]:
+    """By node id and volume name; none of nodes that do not answer."""
+    request = pb.DiskUsageRequest(verbose=True)
+    return {
+        (answer.node_id, item.name): item.size_bytes
+        for answer in client.stream(client.control.DiskUsage, lambda: request)
+        for kind in answer.kinds
+        if kind.type == "Local Volumes"
+        for item in kind.items
+    }
+
+
+def _claim(found: pb.Volume) -> str:
+    from swarmlet.api.volumes import SHARED, is_moving
+
+    if not found.HasField("claim"):
+        return ""
+    claim = found.claim
+    word = "pinned" if claim.spec.replica == SHARED else f"pinned (replica {claim.spec.replica})"
+    if is_moving(claim):
+        return f"moving ({min(100, 100 * claim.move.copied_bytes // max(claim.move.size_bytes, 1))}%)"
+    return f"{word}, last move failed" if claim.move.state == pb.VOLUME_MOVE_STATE_FAILED else word
+
+
+@volume.command("inspect", usage="[OPTIONS] VOLUME [VOLUME...]", completes=_complete)
+@template_flag
+@click.pass_obj
+def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str | None) -> None:
+    """Display detailed information on one or more volumes"""
+    from swarmlet.api.docker_json import to_docker
+
+    sizes: Callable[[Client], dict[tuple[str, str], int]] = cache(_sizes)
+
+    def fetch(client: Client, name: str) -> dict[str, Any]:
+        listed: Sequence[pb.Volume] = client.find(pb.Volume, pb.Filter(key="name", values=[name]))
+        copies = [
+            {
+                "Node": each.hostname,
+                "NodeID": each.node_id,
+                "Exists": each.exists,
+                "Size": None if options.stale else sizes(client).get((each.node_id, name)),
+                "Services": sorted(each.services),
+                "Claim": to_docker(each.claim) if each.HasField("claim") else None,
+            }
+            for each in listed
+            if each.name == name
+        ]
+        if not copies:
+            raise CliError(f"no node has a local volume {name}")
+        # The one that services use comes first.
+        first, *others = sorted(copies, key=lambda each: each["Claim"] is None)
+        return {"Name": name, "Driver": "local", **first, "OtherCopies": others}
+
+    inspect(options, args, fetch, template=template)
+
+
+@volume.command("rm", usage="[OPTIONS] VOLUME [VOLUME...]", completes=_complete)
+@node_flag("The node whose volume is meant; needed if several have one of this name")
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
+    """Remove one or more volumes, with their data and their claims
+
+    Also removes the containers of ended tasks that used the volume, and so their logs.
+    """
+    client = options.connect()
+
+    def remove(name: str) -> None:
+        list(client.stream(client.control.RemoveVolume, lambda: pb.RemoveVolumeRequest(name=name, node=node)))
+
+    tell_each(args, remove)
+
+
+@volume.command("claim", usage="[OPTIONS] VOLUME NODE", completes=in_turn(_complete, names("nodes")))
+@replica_flag
+@BoolFlag.option("-f", "--force", help="Claim it although its data is, or is claimed, on another node")
+@click.pass_obj
+def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, force: bool) -> None:
+    """Choose the node whose copy of a volume the services use"""
+    client = options.connect()
+    request = pb.ClaimVolumeRequest(name=args[0], node=args[1], replica=replica or 0, force=force)
+    warn(client.write(client.control.ClaimVolume, request).warnings, "WARNING: ")
+    click.echo(args[0])
+
+
+@volume.command("release", usage="[OPTIONS] VOLUME [VOLUME...]", completes=_complete)
+@replica_flag
+@click.pass_obj
+def release(options: GlobalOptions, args: tuple[str, ...], replica: int | None) -> None:
+    """Let the tasks of a volume start on another node, without its data"""
+    client = options.connect()
+
+    def release_one(name: str) -> None:
+        request = pb.ReleaseVolumeRequest(name=name, replica=replica or 0)
+        warn(client.write(client.control.ReleaseVolume, request).warnings, "WARNING: ")
+
+    tell_each(args, release_one)

@@ -1,0 +1,221 @@
+"""`swarmlet volume export`, `import` and `move`: a volume's data, through any manager."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.framework.completion import files, for_flag, in_turn, names
+from swarmlet.cli.framework.flags import Flags, quiet_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import warn
+from swarmlet.cli.values import format_size
+from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+    from swarmlet.cli.output.screen import Display
+
+_CHUNK_BYTES = 512 << 10
+_GZIP_MAGIC = b"\x1f\x8b"
+
+replica_flag = click.option(
+    "--replica",
+    type=click.IntRange(1, 100_000),
+    metavar="uint",
+    help="The replica whose own volume is meant, in a service with one replica per node",
+)
+
+
+def node_flag(text: str) -> Flags:
+    return click.option(
+        "--node", metavar="node", default="", shell_complete=for_flag(names("nodes")), help=text
+    )
+
+
+@click.command("export", cls=Command, usage="[OPTIONS] VOLUME", completes=names("volumes"))
+@node_flag("The node whose volume is meant (default: the claimed one, or the only one)")
+@click.option("-o", "--output", metavar="file", help="Write to a file, instead of standard output")
+@click.pass_obj
+def export(options: GlobalOptions, args: tuple[str, ...], node: str, output: str | None) -> None:
+    """Export a volume's files as a tar archive"""
+    if output is None and sys.stdout.isatty():
+        raise CliError("cowardly refusing to write an archive to a terminal: use --output, or redirect")
+    client = options.connect()
+    request = pb.ExportVolumeRequest(name=args[0], node=node)
+    has_begun = is_done = False
+    answers = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: not has_begun)
+    with _output(output) as file:
+        for answer in answers:
+            has_begun, is_done = True, answer.is_done
+            warn(filter(None, [answer.warning]), "WARNING: ")
+            file.write(answer.data)
+        if not is_done:
+            raise CliError("the export was interrupted: the archive is incomplete")
+
+
+@contextmanager
+def _output(name: str | None) -> Iterator[IO[bytes]]:
+    """A file gets its name only when it is complete, so that a failed export destroys no earlier one."""
+    import tempfile
+
+    if name is None or name == "-":
+        yield sys.stdout.buffer
+        return
+    path = Path(name)
+    try:
+        if path.exists() and not path.is_file():
+            with path.open("wb") as device:
+                yield device
+            return
+        with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+            # A second name, since the first one is removed in any case.
+            Path(f"{file.name}.done").hardlink_to(file.name)
+            Path(f"{file.name}.done").replace(path)
+    except OSError as error:
+        raise CliError(f"cannot write {name}: {error.strerror}") from None
+
+
+@click.command(
+    "import", cls=Command, usage="[OPTIONS] VOLUME FILE|-", completes=in_turn(names("volumes"), files)
+)
+@node_flag("The node that gets the volume")
+@BoolFlag.option("--allow-outside-links", help="Accept symbolic links that lead out of the volume")
+@click.pass_obj
+def import_archive(
+    options: GlobalOptions, args: tuple[str, ...], node: str, allow_outside_links: bool
+) -> None:
+    """Make a new volume from a tar archive, which may be compressed with gzip"""
+    import gzip
+    import zlib
+
+    name, source = args
+    client = options.connect()
+    is_ready = threading.Event()
+    errors: list[str] = []
+
+    def requests(file: Any, is_ready: threading.Event) -> Iterator[pb.ImportVolumeRequest]:
+        """Runs in a thread of its own. Reads nothing before the node is ready, so it can be repeated."""
+        yield pb.ImportVolumeRequest(name=name, node=node, allows_outside_links=allow_outside_links)
+        is_ready.wait()
+        try:
+            archive = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(_GZIP_MAGIC) else file
+            while chunk := archive.read(_CHUNK_BYTES):
+                yield pb.ImportVolumeRequest(data=chunk)
+        except (OSError, EOFError, zlib.error) as error:
+            errors.append(f"cannot read {source}: {error}")
+            answers.cancel()
+
+    def attempt() -> Iterator[pb.ImportVolumeRequest]:
+        nonlocal is_ready
+        is_ready = threading.Event()
+        return requests(file, is_ready)
+
+    try:
+        # Never closed: the thread may still be reading when the node refuses.
+        file = os.fdopen(os.dup(0), "rb") if source == "-" else Path(source).open("rb")  # noqa: SIM115
+    except OSError as error:
+        raise CliError(f"cannot read {source}: {error.strerror}") from None
+    answers = client.stream(client.control.ImportVolume, attempt, may_repeat=lambda: not is_ready.is_set())
+    for answer in answers:
+        is_ready.set()
+        warn(filter(None, [answer.warning]), "WARNING: ")
+        if answer.is_done:
+            click.echo(name)
+            return
+    raise CliError(errors[0] if errors else "the import was interrupted")
+
+
+@click.command(
+    "move", cls=Command, usage="[OPTIONS] VOLUME [NODE]", completes=in_turn(names("volumes"), names("nodes"))
+)
+@BoolFlag.option("--cancel", help="Cancel the volume's move: its services start again where they were")
+@BoolFlag.option("-d", "--detach", help="Exit once the move has begun")
+@quiet_flag
+@replica_flag
+@wait_timeout_flag
+@click.pass_obj
+def move(
+    options: GlobalOptions, /, args: tuple[str, ...], cancel: bool, replica: int | None, **given: Any
+) -> None:
+    """Move a volume and its services to another node
+
+    Stops the tasks that use the volume, copies and verifies it, and starts them on NODE. The old copy stays
+    until you remove it with "volume rm --node". If anything fails, the tasks start again where they were.
+    """
+    from swarmlet.cli.output.screen import display_for
+    from swarmlet.cli.wait.progress import wait_for_services
+
+    if cancel == (len(args) == 2):
+        raise CliError("give either the node to move to, or --cancel")
+    name, node = (*args, "")[:2]
+    client = options.connect()
+    request = pb.MoveVolumeRequest(
+        operation_id=os.urandom(16).hex(), name=name, node=node, replica=replica or 0, cancel=cancel
+    )
+    *_, begun = client.stream(client.control.MoveVolume, lambda: request)
+    if cancel or given["detach"]:
+        warn([] if cancel else begun.warnings, "WARNING: ")
+        click.echo(name)
+        return
+    warn(begun.warnings, "WARNING: ")
+    display = display_for(quiet=given["quiet"])
+    with may_be_left("volume ls"):
+        try:
+            claim = _follow(client, begun.claim_id, request.operation_id, display)
+        finally:
+            display.close()
+    old = claim.move.source_hostname
+    if claim.move.state != pb.VOLUME_MOVE_STATE_DONE:
+        raise CliError(f"volume {name} was not moved, and its services stay on {old}: {claim.move.error}")
+    click.echo(f"Volume {name} is on {claim.spec.hostname}.")
+    click.echo(f"To remove its old copy: swarmlet volume rm --node {old} {name}")
+    paused = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
+    services = [
+        service
+        for service in client.find(pb.Service)
+        if service.id in begun.service_ids
+        and not service.HasField("job_status")
+        and service.update_status.state not in paused
+    ]
+    wait_for_services(client, services, patience=given["wait_timeout"], quiet=given["quiet"])
+
+
+def _follow(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:
+    """Shows the move's progress; returns the claim once the move has ended."""
+    from swarmlet.api.volumes import is_moving
+
+    for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):
+        for claim in (e.object.volume_claim for e in response.events if e.object.volume_claim.id == claim_id):
+            state = claim.move
+            if state.operation_id != operation_id:
+                raise CliError('the volume was claimed or moved again meanwhile: see "swarmlet volume ls"')
+            if not is_moving(claim):
+                is_done = state.state == pb.VOLUME_MOVE_STATE_DONE
+                display.show(
+                    claim.spec.name,
+                    f"copied and verified {format_size(state.size_bytes, 3)}" if is_done else "failed",
+                )
+                found: pb.VolumeClaim = claim
+                return found
+            if state.state == pb.VOLUME_MOVE_STATE_COPYING:
+                copied = min(state.copied_bytes, state.size_bytes)
+                text = f"copying {format_size(copied, 3)} of {format_size(state.size_bytes, 3)}"
+                display.show(claim.spec.name, text, share=copied / max(state.size_bytes, 1))
+            else:
+                is_stopping = state.state == pb.VOLUME_MOVE_STATE_STOPPING
+                display.show(claim.spec.name, "stopping its tasks" if is_stopping else "verifying the copy")
+    raise CliError('the connection was lost; the move goes on: see "swarmlet volume ls"')

@@ -1,0 +1,1 @@
+"""What all commands are built on: flag parsing as in Docker, help, suggestions and shell completion."""

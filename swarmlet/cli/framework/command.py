@@ -1,0 +1,468 @@
+"""Commands that parse flags and fail as Docker's do.
+
+click gives the option trees, help and completion; this gives Docker's usage
+lines, its words for wrong flags and arguments, its exit codes (125 for a flag,
+1 for everything else), boolean flags with a value (`--tty=false`), and groups
+that import a command only when it is run. Every command of the CLI is made of
+the classes here. Nothing here talks to a daemon.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import click
+from click.shell_completion import CompletionItem
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.completion import ALWAYS, Offer, for_flag, words
+from swarmlet.cli.framework.examples import EXAMPLES
+from swarmlet.cli.output.terminal import escaping_output
+from swarmlet.cli.values import parse_bool
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+FALSE_PREFIX = "--false-"
+
+
+class UsageMistake(CliError):
+    """A wrong flag or argument; the usage line is printed after the text."""
+
+    def __init__(self, text: str, context: click.Context, *, exit_code: int = 125, see: str = "Run") -> None:
+        super().__init__(
+            f"{text}\n\n{usage_line(context)}\n\n{see} '{context.command_path} --help' for more information"
+        )
+        self.exit_code = exit_code
+
+
+def unknown_flag(ctx: click.Context, name: str, text: str = "") -> UsageMistake:
+    """The error for a flag that does not exist, with the flag that was probably meant."""
+    from swarmlet.cli.framework import suggestions
+
+    text = text or f"unknown flag: {name}"
+    return UsageMistake(f"{text}\n{suggestions.for_flag(ctx, name)}".rstrip(), ctx)
+
+
+def usage_line(context: click.Context) -> str:
+    usage = getattr(
+        context.command, "usage", "COMMAND" if isinstance(context.command, click.Group) else "[OPTIONS]"
+    )
+    return f"Usage:  {context.command_path} {usage}".rstrip()
+
+
+class Choice:
+    """Parses one of a fixed set of words."""
+
+    def __init__(self, what: str, *words: str) -> None:
+        self.what = what
+        self.words = words
+
+    def __call__(self, text: str) -> str:
+        if text.lower() not in self.words:
+            listed = ", ".join(f'"{word}"' for word in self.words)
+            raise ValueError(f"invalid {self.what} {text!r}: must be one of {listed}")
+        return text.lower()
+
+
+class Flag(click.ParamType):  # type: ignore[type-arg,unused-ignore]
+    """A flag's type: `parse` turns its text into a value or raises ValueError with the reason."""
+
+    def __init__(self, name: str, parse: Callable[[str], Any], must_be: str = "") -> None:
+        """`must_be` describes valid values in plain words, for errors that can say no more."""
+        self.name = name
+        self._parse = parse
+        self._must_be = must_be
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        known = self._parse.words if isinstance(self._parse, Choice) else ()
+        return for_flag(words(*known))(ctx, param, incomplete)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not isinstance(value, str):
+            return value
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            assert param is not None and ctx is not None
+            if self._must_be:
+                flag = max(param.opts, key=len)
+                raise UsageMistake(f'{flag} must be {self._must_be}, not "{value}"', ctx) from None
+            if str(error).startswith("must be "):
+                raise UsageMistake(f"{max(param.opts, key=len)} {error}", ctx) from None
+            quoted = '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
+            raise UsageMistake(
+                f'invalid argument {quoted} for "{_names(param)}" flag: {error}', ctx
+            ) from None
+
+    def get_metavar(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
+        return self.name
+
+
+class BoolFlag(click.Option):
+    """A switch that also takes `=true` and `=false`."""
+
+    def __init__(self, param_decls: Sequence[str], **attrs: Any) -> None:
+        name = next(d for d in param_decls if d.startswith("--"))
+        decls = [d if d != name else f"{name}/{FALSE_PREFIX}{name[2:]}" for d in param_decls]
+        super().__init__(decls, **{"default": None, "is_flag": True, **attrs})
+
+    @staticmethod
+    def option(*param_decls: str, **attrs: Any) -> Callable[[Decorated], Decorated]:
+        """Like click.option, for a BoolFlag."""
+        return click.option(*param_decls, cls=BoolFlag, **{"default": False, **attrs})
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        return _names(self), self.help or ""
+
+
+def _names(option: click.Parameter) -> str:
+    """As Docker lists them: `-t, --tty`."""
+    return ", ".join(sorted(option.opts, key=len))
+
+
+class Command(click.Command):
+    """One command. `usage` is what follows its path in the usage line, and says how many arguments
+    it takes: words in brackets may be left out, "..." stands for any number. All are given as `args`."""
+
+    def __init__(
+        self,
+        *args: Any,
+        usage: str = "[OPTIONS]",
+        aliases: tuple[str, ...] = (),
+        interspersed: bool = True,
+        completes: Offer | None = None,
+        **attrs: Any,
+    ) -> None:
+        super().__init__(*args, **attrs)
+        self.usage = usage
+        self.arity = arity = _arity(usage)
+        self.aliases = aliases
+        self.allow_interspersed_args = interspersed
+        # click must accept arguments of a command that takes none: they are refused here, in Docker's words.
+        self.allow_extra_args = arity == (0, 0)
+        if arity != (0, 0):
+            argument = click.Argument(["args"], nargs=-1, required=False)
+            if completes is not None:
+                argument._custom_shell_complete = for_flag(completes)
+            self.params.append(argument)
+        for param in self.params:
+            if param._custom_shell_complete is None and (offer := ALWAYS.get(max(param.opts, key=len))):
+                param._custom_shell_complete = for_flag(offer)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        return _as_documented(super().shell_complete(ctx, incomplete))
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            args = self._checked(ctx, args)
+        rest = super().parse_args(ctx, args)
+        if not ctx.resilient_parsing:
+            self._check_arity(ctx, len(ctx.params.get("args", ())) + len(rest))
+        return rest
+
+    def _checked(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """`args` with `--flag=false` rewritten for click; raises UsageMistake for a wrong flag."""
+        options: dict[str, click.Option] = {}
+        for param in self.get_params(ctx):
+            if isinstance(param, click.Option):
+                options.update(dict.fromkeys(param.opts, param))
+        checked: list[str] = []
+        pending = list(args)
+        while pending:
+            arg = pending.pop(0)
+            if arg == "--" or (not _is_flag(arg) and not self.allow_interspersed_args):
+                return [*checked, arg, *pending]
+            if not _is_flag(arg):
+                checked.append(arg)
+                continue
+            found = _long(ctx, options, arg) if arg.startswith("--") else _short(ctx, options, arg)
+            checked += filter(None, (found.before, found.text))
+            if found.needs_value:
+                if not pending:
+                    raise UsageMistake(f"flag needs an argument: {found.described}", ctx)
+                checked.append(pending.pop(0))
+        return checked
+
+    def _check_arity(self, ctx: click.Context, given: int) -> None:
+        least, greatest = self.arity
+        if given >= least and (greatest is None or given <= greatest):
+            return
+        if greatest == 0:
+            wanted = "accepts no arguments"
+        elif least == greatest:
+            wanted = f"requires {least} argument{'s' * (least != 1)}"
+        elif given < least:
+            wanted = f"requires at least {least} argument{'s' * (least != 1)}"
+        else:
+            wanted = f"requires at most {greatest} argument{'s' * (greatest != 1)}"
+        from swarmlet.cli.framework import suggestions
+
+        text = f"{ctx.find_root().info_name}: '{ctx.command_path}' {wanted}\n"
+        text += suggestions.for_arguments(ctx, ctx.params.get("args", ()))
+        raise UsageMistake(text.rstrip(), ctx, exit_code=1, see="See")
+
+    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write(usage_line(ctx) + "\n")
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _write_example(ctx, formatter)
+
+
+def _arity(usage: str) -> tuple[int, int | None]:
+    """The least and the greatest number of arguments (None: no limit)."""
+    words = usage.removeprefix("[OPTIONS]").split()
+    least = sum(not word.startswith("[") for word in words)
+    return least, None if usage.endswith("...]") else len(words)
+
+
+def _as_documented(offered: list[CompletionItem]) -> list[CompletionItem]:
+    """Without the names under which click knows `--flag=false`."""
+    return [item for item in offered if not str(item.value).startswith(FALSE_PREFIX)]
+
+
+def _write_example(ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    program, _, path = ctx.command_path.partition(" ")
+    if path in EXAMPLES:
+        # Not wrapped, so that the line can be copied.
+        formatter.write(f"\nExample:\n  {program} {path} {EXAMPLES[path]}".rstrip() + "\n")
+
+
+class _Found(NamedTuple):
+    text: str
+    needs_value: bool = False
+    described: str = ""
+    before: str = ""
+    """Switches that were in the same word."""
+
+
+def _is_flag(arg: str) -> bool:
+    return len(arg) > 1 and arg.startswith("-")
+
+
+def _long(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _Found:
+    name, equals, value = arg.partition("=")
+    option = options.get(name)
+    if option is None:
+        raise unknown_flag(ctx, name)
+    if not option.is_flag:
+        return _Found(arg, needs_value=not equals, described=name)
+    return _Found(_switch(ctx, option, name, value) if equals else arg)
+
+
+def _switch(ctx: click.Context, option: click.Option, name: str, value: str) -> str:
+    """The option by which click turns the switch on or off."""
+    try:
+        is_on = parse_bool(value)
+    except ValueError as error:
+        raise UsageMistake(f"{name} {error}", ctx) from None
+    return name if is_on or not option.secondary_opts else option.secondary_opts[0]
+
+
+def _short(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _Found:
+    for position, letter in enumerate(arg[1:], start=1):
+        option = options.get(f"-{letter}")
+        if option is None:
+            raise unknown_flag(ctx, f"-{letter}", f"unknown shorthand flag: '{letter}' in {arg}")
+        if not option.is_flag:
+            last = position == len(arg) - 1
+            text = arg if last or arg[position + 1] != "=" else arg[: position + 1] + arg[position + 2 :]
+            return _Found(text, needs_value=last, described=f"'{letter}' in {arg}")
+        if arg[position + 1 :].startswith("="):
+            before = arg[:position] if position > 1 else ""
+            return _Found(_switch(ctx, option, f"-{letter}", arg[position + 2 :]), before=before)
+    return _Found(arg)
+
+
+class Lazy(NamedTuple):
+    """A subcommand that lives in `module` under `attribute`, imported when it is run."""
+
+    module: str
+    attribute: str
+    help: str = ""
+    hidden: bool = False
+    """Whether the command works without being listed."""
+
+
+_SYNONYMS = {"list": "ls", "remove": "rm", "delete": "rm"}
+
+
+class Group(click.Group):
+    """A noun. Subcommands may be `Lazy` and may have aliases."""
+
+    command_class = Command
+
+    def __init__(self, *args: Any, lazy: Mapping[str, Lazy] | None = None, **attrs: Any) -> None:
+        super().__init__(*args, **{"no_args_is_help": False, **attrs})
+        self._lazy = dict(lazy or {})
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Completes names without importing subcommands, as click does to find out which are hidden."""
+        shown = [
+            CompletionItem(name, help=text) for name, text in self._shown() if name.startswith(incomplete)
+        ]
+        return _as_documented([*shown, *click.Command.shell_complete(self, ctx, incomplete)])
+
+    def _shown(self) -> Iterator[tuple[str, str]]:
+        """Names and short help texts."""
+        for name in self.list_commands(None):
+            if name in self._lazy:
+                yield name, self._lazy[name].help
+            elif not self.commands[name].hidden:
+                yield name, self.commands[name].get_short_help_str(limit=80)
+
+    def list_commands(self, ctx: click.Context | None) -> list[str]:
+        return sorted({*self.commands, *(name for name, lazy in self._lazy.items() if not lazy.hidden)})
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        lazy = self._lazy.get(cmd_name)
+        if lazy is not None:
+            loaded = getattr(importlib.import_module(lazy.module), lazy.attribute)
+            assert isinstance(loaded, click.Command)
+            return loaded
+        for command in self.commands.values():
+            if cmd_name in getattr(command, "aliases", ()):
+                return command
+        if cmd_name not in self.commands and (usual := self._usual(cmd_name)) is not None:
+            return self.get_command(ctx, usual)
+        return super().get_command(ctx, cmd_name)
+
+    def _usual(self, name: str) -> str | None:
+        """The name of the command for a common synonym: `services`, `list`, `remove`."""
+        for usual in (_SYNONYMS.get(name), name.removesuffix("s")):
+            if usual != name and (usual in self.commands or usual in self._lazy):
+                return usual
+        return None
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:
+            click.echo(ctx.get_help())
+            ctx.exit()
+        return super().parse_args(ctx, args)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        command = self.get_command(ctx, args[0])
+        if command is not None:
+            return command.name, command, args[1:]
+        if ctx.resilient_parsing:
+            return None, None, args[1:]
+        name = args[0]
+        if _is_flag(name):
+            raise unknown_flag(ctx, name)
+        if name == "help":
+            self._show_help(ctx, args[1:])
+        from swarmlet.cli.framework import suggestions
+
+        text = f"{ctx.find_root().info_name}: unknown command: {ctx.command_path} {name}\n"
+        raise UsageMistake((text + suggestions.for_command(ctx, name, args[1:])).rstrip(), ctx, exit_code=1)
+
+    def _show_help(self, ctx: click.Context, path: Sequence[str]) -> NoReturn:
+        """Handles `help service create` like `service create --help`."""
+        context = ctx
+        for name in path:
+            group = context.command
+            command = group.get_command(context, name) if isinstance(group, click.Group) else None
+            if command is None:
+                raise UsageMistake(f"unknown help topic: {' '.join(path)}", context, exit_code=1)
+            context = click.Context(command, info_name=name, parent=context)
+        click.echo(context.get_help())
+        ctx.exit()
+
+    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write(usage_line(ctx) + "\n")
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _write_example(ctx, formatter)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl(list(self._shown()))
+
+
+class Root(Group):
+    """The whole CLI: prints errors and ends with Docker's exit codes."""
+
+    before_command: Callable[[], object] = staticmethod(lambda: None)
+    """Called once the command line is parsed: from then on the command handles Ctrl-C."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            self.before_command()
+            return super().invoke(ctx)
+        except CliError as error:
+            raise self._with_suggestions(ctx, error) from None
+        except SwarmletError as error:
+            # Raised by checks that daemons use too.
+            raise self._with_suggestions(ctx, CliError(error.message)) from None
+        except KeyboardInterrupt:
+            # Otherwise, click would first begin a new line.
+            raise click.Abort from None
+
+    def _with_suggestions(self, ctx: click.Context, error: CliError) -> CliError:
+        """Adds the names of objects that were probably meant."""
+        from swarmlet.cli.framework import suggestions
+
+        lines = suggestions.for_names(ctx.obj, str(error)).rstrip() if ctx.obj is not None else ""
+        if lines:
+            error.args = (f"{error}\n{lines}",)
+        return error
+
+    def main(self, *args: Any, **kwargs: Any) -> NoReturn:
+        with escaping_output():
+            self._main(*args, **kwargs)
+
+    def _main(self, *args: Any, **kwargs: Any) -> NoReturn:
+        kwargs["standalone_mode"] = False
+        try:
+            result = super().main(*args, **kwargs)
+        except CliError as error:
+            click.echo(str(error), err=True)
+            sys.exit(error.exit_code)
+        except click.exceptions.NoSuchOption as error:
+            if error.ctx is not None:
+                click.echo(str(unknown_flag(error.ctx, error.option_name)), err=True)
+                sys.exit(125)
+            _fail(f"unknown flag: {error.option_name}", error)
+        except click.UsageError as error:
+            _fail(error.format_message(), error)
+        except click.ClickException as error:
+            click.echo(error.format_message(), err=True)
+            sys.exit(1)
+        except click.Abort:
+            sys.exit(130)
+        except UnicodeEncodeError:
+            # Without the text, which may be a password.
+            click.echo("an argument or an environment variable has text that is not valid UTF-8", err=True)
+            sys.exit(1)
+        except BrokenPipeError:
+            # The reader of our output has gone (`| head`).
+            _drop_output()
+            sys.exit(141)
+        except OSError as error:
+            # An error that names no file is about the output: commands handle those of connections
+            # themselves.
+            _drop_output()
+            told = str(error) if error.filename else f"cannot write the output: {error.strerror or error}"
+            click.echo(told, err=True)
+            sys.exit(1)
+        sys.exit(result if isinstance(result, int) else 0)
+
+
+def _drop_output() -> None:
+    """So that the interpreter does not fail again when it flushes the output at its end."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def _fail(text: str, error: click.UsageError) -> NoReturn:
+    if error.ctx is not None:
+        text = str(UsageMistake(text, error.ctx))
+    click.echo(text, err=True)
+    sys.exit(125)

@@ -1,0 +1,53 @@
+"""Flags that several commands have in the same form."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from swarmlet.cli.framework.command import BoolFlag
+
+Flags = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+
+def together(*flags: Flags) -> Flags:
+    """Adds several flags to a command, in this order."""
+
+    def add(function: Callable[..., Any]) -> Callable[..., Any]:
+        for flag in reversed(flags):
+            function = flag(function)
+        return function
+
+    return add
+
+
+filter_flag = click.option(
+    "-f", "--filter", "filters", multiple=True, metavar="filter", help="Filter output based on conditions"
+)
+format_flag = click.option(
+    "--format",
+    "template",
+    metavar="string",
+    help="Format output using a custom template: 'table' (default), 'table TEMPLATE', 'json' (one "
+    "object a line), or a Go template such as '{{.ID}}'",
+)
+"""For lists."""
+template_flag = click.option("-f", "--format", "template", metavar="string", help="'json' or a Go template")
+"""For single objects."""
+advertise_flag = click.option(
+    "--advertise-addr", metavar="string", help='Advertised address (format: "<ip|interface>[:port]")'
+)
+ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
+detach_flag = BoolFlag.option(
+    "-d", "--detach", help="Exit immediately instead of waiting for the service to converge"
+)
+quiet_flag = BoolFlag.option("-q", "--quiet", help="Suppress progress output")
+list_flags = together(filter_flag, format_flag, ids_flag)
+task_flags = together(
+    BoolFlag.option("--no-resolve", help="Do not map IDs to Names"),
+    BoolFlag.option("--no-trunc", help="Do not truncate output"),
+    BoolFlag.option("-q", "--quiet", help="Only display task IDs"),
+)
+"""For `output.tasks.write_tasks`."""

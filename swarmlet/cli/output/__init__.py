@@ -1,0 +1,1 @@
+"""How commands print: tables, `--format` templates, JSON, progress lines and escaping for terminals."""

@@ -1,0 +1,154 @@
+"""Docker's `--format` and `-f`: Go's templates with the functions of Docker's command line.
+
+`Template(text).render(value)` for the tables and `inspect`, and the values that a template sees: the
+rows of a list, and objects with Docker's field names. Imported only when a template is given: the
+default tables do not need it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from google.protobuf.message import Message
+
+from swarmlet.api.docker_json import to_docker
+from swarmlet.cli.errors import CliError
+from swarmlet.util.gotemplate import template as gotemplate
+from swarmlet.util.gotemplate.functions import Duration, Encoded, Functions, go_text
+from swarmlet.util.gotemplate.template import Fields, Method
+
+__all__ = ["Fields", "Template"]
+
+
+class Template:
+    """A parsed template, or "json" for all fields. Raises CliError for any other text."""
+
+    def __init__(self, text: str) -> None:
+        try:
+            self._parsed = gotemplate.Template("{{json .}}" if text == "json" else text, FUNCTIONS)
+        except gotemplate.TemplateError as error:
+            raise CliError(f"template parsing error: {error}") from None
+
+    def render(self, value: Any, functions: Functions | None = None) -> str:
+        """Raises CliError for a field that `value` does not have; `functions` replace Docker's."""
+        try:
+            return self._parsed.render(value, functions)
+        except gotemplate.TemplateError as error:
+            raise CliError(f"template parsing error: {error}") from None
+
+
+def to_json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _join(items: Any, separator: str) -> str:
+    if items is None:
+        return ""
+    if isinstance(items, Mapping):
+        return separator.join(sorted(go_text(item) for item in items.values()))
+    if not isinstance(items, list | tuple):
+        raise TypeError(f"expected slice, got {type(items).__name__}")
+    return separator.join(go_text(item) for item in items)
+
+
+def _pad(text: str, before: int, after: int) -> str:
+    return " " * before + text + " " * after if text else text
+
+
+FUNCTIONS: Functions = {
+    "json": to_json,
+    "join": _join,
+    "split": lambda text, separator: text.split(separator),
+    "lower": lambda text: text.lower(),
+    "upper": lambda text: text.upper(),
+    "title": lambda text: text.title(),
+    "pad": _pad,
+    "truncate": lambda text, length: text[:length],
+}
+
+HEADER_FUNCTIONS: Functions = {
+    name: lambda text, *_rest: text
+    for name in ("json", "join", "split", "lower", "upper", "title", "truncate")
+}
+"""For the header line of a table: the column's title stays as it is."""
+
+
+class Row(Fields):
+    """A line's values, and methods that JSON output leaves out."""
+
+    def __init__(self, row: Mapping[str, Any]) -> None:
+        shown = (key for key in sorted(row) if key[0].isupper() and not isinstance(row[key], Method))
+        super().__init__((key, row[key]) for key in shown)
+        self._row = row
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._row
+
+    def __missing__(self, name: str) -> Any:
+        return self._row[name]
+
+
+def label_fields(labels: Mapping[str, str]) -> dict[str, Any]:
+    """`{{.Labels}}`, and `{{.Label "name"}}` for one of them."""
+    shown = ",".join(f"{key}={labels[key]}" for key in sorted(labels))
+    return {"Labels": shown, "Label": Method(lambda name: labels.get(name, ""))}
+
+
+def column_titles(headers: Mapping[str, str]) -> dict[str, Any]:
+    return {**headers, "Label": Method(_label_title)}
+
+
+def _label_title(name: str) -> str:
+    """As Docker titles the column of "com.example.my-label"."""
+    return name.rpartition(".")[2].replace("-", " ").replace("_", " ")
+
+
+def struct_of(found: Message | dict[str, Any]) -> Fields:
+    """An object as a template sees it: Docker's field names, those of a message with Go's zero values."""
+    return _with_fields(found) if isinstance(found, dict) else _Struct(found.DESCRIPTOR, to_docker(found))
+
+
+def _with_fields(value: Any) -> Any:
+    if isinstance(value, dict):
+        return Fields((key, _with_fields(item)) for key, item in value.items())
+    return [_with_fields(item) for item in value] if isinstance(value, list) else value
+
+
+class _Struct(Fields):
+    """Docker's JSON for `json`, and every field of the type for paths."""
+
+    def __init__(self, descriptor: Any, shown: Mapping[str, Any]) -> None:
+        super().__init__(shown)
+        self._fields = {f.json_name: f for f in descriptor.fields}
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._fields
+
+    def __missing__(self, name: str) -> Any:
+        field = self._fields[name]
+        if _is_map(field):
+            return {}
+        if field.is_repeated:
+            return []
+        if field.message_type is not None or field.has_presence:
+            return None
+        return "" if field.cpp_type in (field.CPPTYPE_STRING, field.CPPTYPE_ENUM) else field.default_value
+
+    def __getitem__(self, name: str) -> Any:
+        value = super().__getitem__(name)
+        field = self._fields.get(name)
+        if field is not None and field.type == field.TYPE_BYTES:
+            return Encoded(value)
+        if field is not None and field.name.endswith("_ns") and value is not None:
+            return Duration(value)
+        if field is None or field.message_type is None or _is_map(field):
+            return value
+        if isinstance(value, list):
+            return [_Struct(field.message_type, item) for item in value]
+        return _Struct(field.message_type, value) if isinstance(value, dict) else value
+
+
+def _is_map(field: Any) -> bool:
+    return field.message_type is not None and field.message_type.GetOptions().map_entry

@@ -1,0 +1,62 @@
+"""Explains to users why tasks do not run: the reason first, and each reason only once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import RESTART_DELAY_NS
+from swarmlet.api.enum_names import word_of
+from swarmlet.cli.values import format_duration
+
+REASONS_MAX = 5
+NAMES_MAX = 3
+
+
+def reason_of(task: pb.Task) -> str:
+    """Why the task ended, in one line."""
+    text = " ".join("".join(c if c.isprintable() else " " for c in task.status.err).split())
+    if text:
+        return text
+    if task.status.state == pb.TASK_STATE_COMPLETE:
+        return "its command ended with exit code 0, but a service's command must keep running"
+    return "it ended without giving a reason"
+
+
+def state_of(task: pb.Task) -> str:
+    """The task's current step, while nothing is wrong with it."""
+    word = word_of(pb.TaskState, task.status.state)
+    said = task.status.message
+    return f"{word} ({said})" if said and said not in (word, "started", "prepared") else word
+
+
+def what_follows(failed: pb.Task, *, is_given_up: bool) -> str:
+    word = "ended" if failed.status.state == pb.TASK_STATE_COMPLETE else "failed"
+    policy = failed.spec.restart_policy
+    if is_given_up or policy.condition == pb.RESTART_CONDITION_NONE:
+        return f"{word} and is not restarted"
+    delay_ns = policy.delay_ns if policy.HasField("delay_ns") else RESTART_DELAY_NS
+    if policy.max_delay_ns > delay_ns:
+        return f"{word}, tried again after up to {format_duration(policy.max_delay_ns)}"
+    return f"{word}, tried again " + (f"every {format_duration(delay_ns)}" if delay_ns else "at once")
+
+
+def together(troubles: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    """Every reason with all names that it applies to."""
+    names: dict[str, list[str]] = {}
+    for name, reason in troubles:
+        names.setdefault(reason, []).append(name)
+    return names
+
+
+def told(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0) -> str:
+    """A line for each reason; of many, the last line only counts the rest."""
+    lines = [f"{_listed(names)}: {reason}" for reason, names in troubles.items()]
+    most = max(REASONS_MAX, at_least)
+    rest = len(lines) - most
+    return "\n".join(lines if rest <= 0 else [*lines[:most], f"and {rest} other reasons"])
+
+
+def _listed(names: Sequence[str]) -> str:
+    rest = len(names) - NAMES_MAX
+    return ", ".join(names) if rest <= 0 else f"{', '.join(names[:NAMES_MAX])} and {rest} more"

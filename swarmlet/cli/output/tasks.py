@@ -1,0 +1,156 @@
+"""Tasks as `service ps` and `node ps` show them, and the names behind the ids in them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from math import ceil
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.cli.client import Client
+from swarmlet.cli.output.formatting import pretty_word, write_rows
+from swarmlet.cli.values import (
+    ellipsis,
+    familiar_image,
+    format_duration,
+    human_duration,
+    natural_key,
+    short_id,
+)
+
+_HEADERS = {
+    "ID": "ID",
+    "Name": "NAME",
+    "Image": "IMAGE",
+    "Node": "NODE",
+    "DesiredState": "DESIRED STATE",
+    "CurrentState": "CURRENT STATE",
+    "Error": "ERROR",
+    "Ports": "PORTS",
+}
+_ERROR_WIDTH = 30
+_NANO = 1_000_000_000
+
+
+class Names(NamedTuple):
+    """Names by id; an unknown id stays as it is."""
+
+    nodes: Mapping[str, str] = {}
+    services: Mapping[str, str] = {}
+
+    @classmethod
+    def fetch(cls, client: Client) -> Names:
+        return cls(
+            {n.id: n.spec.name or n.description.hostname or n.id for n in client.find(pb.Node)},
+            {s.id: s.spec.name for s in client.find(pb.Service)},
+        )
+
+    def node(self, node_id: str) -> str:
+        return self.nodes.get(node_id, node_id)
+
+    def service(self, service_id: str) -> str:
+        return self.services.get(service_id, service_id)
+
+    def task(self, task: pb.Task) -> str:
+        return f"{self.service(task.service_id)}.{task.slot or task.node_id}"
+
+
+def write_tasks(
+    client: Client,
+    tasks: Iterable[pb.Task],
+    *,
+    template: str | None,
+    no_resolve: bool,
+    no_trunc: bool,
+    quiet: bool,
+) -> None:
+    """Prints tasks by service and slot, the newest of a slot first, the older ones indented below it."""
+    names = Names() if no_resolve else Names.fetch(client)
+    now = datetime.now(UTC)
+    ordered = sorted(tasks, key=lambda t: (t.created_at.seconds, t.created_at.nanos), reverse=True)
+    ordered.sort(key=lambda t: natural_key(names.task(t)))
+    is_table = (template or "table").startswith("table")
+    rows = []
+    previous = ""
+    for task in ordered:
+        name = names.task(task)
+        shown = f" \\_ {name}" if is_table and name == previous else name
+        rows.append({**_row(task, names, truncate=not no_trunc, now=now), "Name": shown})
+        previous = name
+    write_rows(rows, _HEADERS, template=template, quiet=quiet)
+
+
+def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[str, str]:
+    image = task.spec.container_spec.image
+    error = task.status.err or _why_it_waits(task, now)
+    error = ellipsis(error, _ERROR_WIDTH) if truncate else error
+    since = (now - task.status.timestamp.ToDatetime(tzinfo=UTC)).total_seconds()
+    state = pretty_word(word_of(pb.TaskState, task.status.state))
+    return {
+        "ID": short_id(task.id) if truncate else task.id,
+        "Image": familiar_image(image) if truncate else image,
+        "Node": names.node(task.node_id),
+        "DesiredState": pretty_word(word_of(pb.TaskState, task.desired_state)),
+        "CurrentState": f"{state} {human_duration(since).lower()} ago",
+        "Error": f'"{error}"' if error else "",
+        "Ports": ",".join(host_port(port) for port in task.status.port_status.ports),
+    }
+
+
+def _why_it_waits(task: pb.Task, now: datetime) -> str:
+    """For a restart whose delay grows from one to the next; empty if the delay is always the same."""
+    if task.desired_state != pb.TASK_STATE_READY or not task.restarts:
+        return ""
+    seconds = ceil((task.start_after.ToDatetime(tzinfo=UTC) - now).total_seconds())
+    times = "once" if task.restarts == 1 else f"{task.restarts} times"
+    return f"ended {times}, waits {format_duration(seconds * _NANO)}" if seconds > 0 else ""
+
+
+def protocol_word(port: pb.PortConfig) -> str:
+    return word_of(pb.PortProtocol, port.protocol)
+
+
+def host_port(port: pb.PortConfig) -> str:
+    return f"{_where(port.host_ip)}:{port.published_port}->{port.target_port}/{protocol_word(port)}"
+
+
+def ingress_ports(ports: Sequence[pb.PortConfig]) -> str:
+    """`*:8080->80/tcp`, neighbours joined to ranges as Docker does."""
+    ranges: list[_Range] = []
+    ingress = [port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
+    for port in sorted(ingress, key=lambda p: (protocol_word(p), p.host_ip, p.published_port)):
+        last = ranges[-1] if ranges else None
+        if last is not None and _continues(last, port):
+            ranges[-1] = _Range(last.first, port)
+        else:
+            ranges.append(_Range(port, port))
+    return ", ".join(
+        f"{_where(first.host_ip)}:{_span(first.published_port, last.published_port)}"
+        f"->{_span(first.target_port, last.target_port)}/{protocol_word(first)}"
+        for first, last in ranges
+    )
+
+
+class _Range(NamedTuple):
+    first: pb.PortConfig
+    last: pb.PortConfig
+
+
+def _continues(known: _Range, port: pb.PortConfig) -> bool:
+    first, last = known
+    if (port.protocol, port.host_ip) != (last.protocol, last.host_ip):
+        return False
+    one_target = port.target_port == last.target_port == first.target_port
+    apart = last.published_port - first.published_port
+    both_advance = port.target_port == last.target_port + 1 and apart == last.target_port - first.target_port
+    return port.published_port == last.published_port + 1 and (one_target or both_advance)
+
+
+def _where(host_ip: str) -> str:
+    return f"[{host_ip}]" if ":" in host_ip else host_ip or "*"
+
+
+def _span(first: int, last: int) -> str:
+    return f"{first}-{last}" if last > first else str(first)

@@ -1,0 +1,517 @@
+"""When a service has converged, and when it never will: the rule for every command that waits.
+
+Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `look`. A service
+has converged when each of its tasks
+
+- has run for the monitoring time (`--update-monitor`, 5 s), which is also how Docker tells a
+  service from a command that fails after a moment, or
+- has exited with 0, and the restart policy, or the job, starts no other task after it;
+
+or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
+failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
+has made no progress for as long as the user's `Patience` lasts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
+from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.revision import Revision
+from swarmlet.api.taskstate import has_completed, is_running, is_terminal, is_wanted
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.output.task_errors import reason_of, state_of, together, told, what_follows
+from swarmlet.cli.values import short_id
+from swarmlet.cli.wait.timeout import Patience
+
+SETTLING_SECONDS = 1.0
+"""How long the cluster may take to start a change, or to replace a task that ended."""
+LOOK_AGAIN_SECONDS = 1.0
+SLOW_SECONDS = 10.0
+
+ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+_PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
+_ROLLED_BACK = (
+    pb.UPDATE_STATE_ROLLBACK_STARTED,
+    pb.UPDATE_STATE_ROLLBACK_COMPLETED,
+    pb.UPDATE_STATE_ROLLBACK_PAUSED,
+)
+_OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+
+Key = tuple[int, str]
+"""A slot's number, or a node's id."""
+Nodes = Callable[[], Mapping[str, pb.Node]]
+
+
+class NotConverged(CliError):
+    """A service has not reached the requested state. The text names its tasks, with the cause first."""
+
+
+class GaveUp(NotConverged):
+    """A service has made no progress for as long as the user is willing to wait."""
+
+    def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: Patience, *, is_new: bool):
+        self.name, self.reasons, self.after, self.is_new = name, reasons, after, is_new
+        super().__init__(gave_up([self], f"service ps {name}"))
+
+
+@dataclass
+class Slot:
+    """A replica, or a node of a global service, with the state of its current task."""
+
+    name: str
+    """"web.1", or "web on node1"."""
+    task: pb.Task
+    hostname: str = ""
+    """Where a global service's task is."""
+    is_done: bool = False
+    """Whether the task has completed."""
+    is_up: bool = False
+    """Whether the task has completed, or runs, is healthy and has not failed before."""
+    is_settled: bool = False
+    is_given_up: bool = False
+    trouble: str = ""
+    """Why the task does not run, unless it is only about to start."""
+    running_seconds: float = 0
+    """How long the task has been running; 0 when it does not run."""
+    left_seconds: float = 0
+    """How long a running task must keep running to count as stable."""
+    is_slow: bool = False
+    """Whether there is no progress, but no error either."""
+
+
+@dataclass
+class Outlook:
+    """How far a service has converged."""
+
+    service: pb.Service
+    slots: Mapping[Key, Slot]
+    total: int
+    is_over: bool = False
+    note: str = ""
+    """Why there is nothing to wait for."""
+    stopping: Sequence[pb.Task] = ()
+    """Of a service with 0 replicas: the tasks that have not ended yet."""
+    has_stopped_tasks: bool = False
+    """Whether there have been such tasks."""
+    unpublished: str = ""
+    """Which published ports do not answer yet, although all tasks run."""
+    troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Reasons, with the names of the tasks that they affect."""
+    look_again_seconds: float = LOOK_AGAIN_SECONDS
+    """The time after which the result may change without an event."""
+
+    @property
+    def is_global(self) -> bool:
+        return self.service.spec.mode.WhichOneof("mode") in ("global", "global_job")
+
+    @property
+    def up(self) -> int:
+        return sum(slot.is_up for slot in self.slots.values())
+
+    @property
+    def all_up(self) -> bool:
+        return self.up == self.total == len(self.slots)
+
+    @property
+    def running_seconds(self) -> float:
+        """How long all tasks have been running: the time of the youngest."""
+        return min((slot.running_seconds for slot in self.slots.values() if not slot.is_done), default=0)
+
+    @property
+    def left_seconds(self) -> float:
+        """How long all tasks must keep running to count as stable."""
+        return max((slot.left_seconds for slot in self.slots.values()), default=0)
+
+
+@dataclass
+class _Course:
+    """What `look` remembers of a slot until the next call."""
+
+    best: float = -1
+    best_since: float = 0
+    troubled_since: float | None = None
+    forgiven: set[str] = field(default_factory=set)
+    """Tasks that failed before one ran well."""
+
+
+class Convergence:
+    """The known state of one service.
+
+    `change` is the service as the command left it: older states that managers still report do not
+    count, nor does a rollback that comes later. `nodes` returns the nodes, when the service's tasks
+    depend on them. With `must_complete` the service has converged only when its tasks have ended,
+    even if it is not a job.
+    """
+
+    def __init__(
+        self,
+        change: pb.Service,
+        patience: Patience,
+        nodes: Nodes,
+        *,
+        is_changed: bool = True,
+        must_complete: bool = False,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.service_id = change.id
+        self._change = change
+        self._patience = patience
+        self._nodes = nodes
+        self._is_changed = is_changed
+        self._must_complete = must_complete
+        self._wall_clock = wall_clock
+        self._service: pb.Service | None = None
+        self._tasks: dict[str, pb.Task] = {}
+        self._known_since: float | None = None
+        self._progress_at = 0.0
+        self._up_since: dict[str, float] = {}
+        self._seen_starting: set[str] = set()
+        self._given_up_since: float | None = None
+        self._courses: dict[Key, _Course] = {}
+        self._has_rolled = False
+        self._has_stopped_tasks = False
+        self._cause = ""
+        """Why the update was paused or rolled back."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the service, as this command left it, has been seen."""
+        return self._service is not None and self._service.version.index >= self._change.version.index
+
+    @property
+    def name(self) -> str:
+        return (self._service or self._change).spec.name or self.service_id
+
+    def take(self, event: pb.WatchEvent) -> None:
+        """Applies an event; ignores those of other services. Raises CliError when the service was removed."""
+        is_gone = event.kind == pb.CHANGE_KIND_DELETE
+        match event.object.WhichOneof("object"):
+            case "task" if event.object.task.service_id == self.service_id:
+                task = event.object.task
+                if is_gone:
+                    self._tasks.pop(task.id, None)
+                else:
+                    self._tasks[task.id] = task
+            case "service" if event.object.service.id == self.service_id:
+                if is_gone:
+                    raise NotConverged(f"service {self.name} was removed")
+                self._service = event.object.service
+
+    def forget(self) -> None:
+        """Call it before a new snapshot, which contains every object that still exists."""
+        self._tasks.clear()
+        self._service = None
+
+    def look(self, now_seconds: float) -> Outlook:
+        """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
+        service = self._service
+        assert service is not None
+        if self._known_since is None:
+            self._known_since = self._progress_at = now_seconds
+        self._check_rollout(service)
+        if schedule_of(service.spec.mode) is not None:
+            # Commands do not wait for scheduled runs.
+            return Outlook(service, {}, 0, is_over=service.job_status.HasField("next_run"))
+        if service.HasField("job_status") and not service.job_status.HasField("last_execution"):
+            # It lost its schedule before the first run, and nothing starts one.
+            return Outlook(service, {}, 0, is_over=True)
+        outlook = self._outlook(service, now_seconds)
+        outlook.is_over = self._is_over(outlook, now_seconds)
+        if 0 < outlook.left_seconds < LOOK_AGAIN_SECONDS:
+            outlook.look_again_seconds = outlook.left_seconds
+        if not outlook.is_over:
+            self._check_given_up(outlook, now_seconds)
+            self._check_progress(outlook, now_seconds)
+        return outlook
+
+    def _check_rollout(self, service: pb.Service) -> None:
+        status = service.update_status
+        self._has_rolled |= status.state in ROLLING
+        was_rolled_back = (
+            status.state in _ROLLED_BACK and service.spec_version.index > self._change.spec_version.index
+        )
+        if was_rolled_back or status.state in _PAUSED:
+            self._cause = self._cause or self._cause_of(status)
+        if status.state == pb.UPDATE_STATE_PAUSED:
+            raise NotConverged(f"{self._cause}. {self._way_out(service)}")
+        if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
+            raise NotConverged(
+                f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
+                "and fix the service with `swarmlet service update`"
+            )
+        if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
+            raise NotConverged(f"{self._cause}. The update was rolled back: service {self.name} is as before")
+
+    def _cause_of(self, status: pb.UpdateStatus) -> str:
+        """What failed, and why. Managers say it; those of the first release say the task's id instead."""
+        if status.message.startswith((f"{self.name}.", f"{self.name} on ")):
+            return status.message
+        failed = next((self._tasks[word] for word in status.message.split() if word in self._tasks), None)
+        if failed is None:
+            return f"service {self.name}: {status.message}"
+        return f"{self._name_of(failed)}: {reason_of(failed)}"
+
+    def _way_out(self, service: pb.Service) -> str:
+        is_stuck = "cannot be rolled back" in service.update_status.message
+        if is_stuck or not service.HasField("previous_spec"):
+            return f"The update is paused: see `swarmlet service ps {self.name}`"
+        return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
+
+    def _outlook(self, service: pb.Service, now: float) -> Outlook:
+        mode = service.spec.mode
+        by_key = self._current_tasks(service)
+        note, stopping = "", []
+        match mode.WhichOneof("mode"):
+            case "global" | "global_job":
+                nodes = self._nodes()
+                fit = {(0, node.id) for node in nodes.values() if not _objection(service, node)}
+                if is_job(mode):
+                    fit |= {key for key, tasks in by_key.items() if any(map(has_completed, tasks))}
+                by_key = {key: tasks for key, tasks in by_key.items() if key in fit}
+                total = len(fit)
+                note = "" if total else f"no node can run it: {_why_none(service, nodes.values())}"
+            case "replicated_job":
+                total = mode.replicated_job.total_completions
+            case _:
+                total = mode.replicated.replicas
+        if not total and not note:
+            note = "it has 0 replicas"
+            stopping = [task for task in self._tasks.values() if self._may_run(task)]
+            self._has_stopped_tasks |= bool(stopping)
+        slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
+        return Outlook(
+            service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
+        )
+
+    def _may_run(self, task: pb.Task) -> bool:
+        """Whether the task has not ended, on a node that can report its end."""
+        if task.status.state < pb.TASK_STATE_ASSIGNED or is_terminal(task.status.state):
+            return False
+        node = self._nodes().get(task.node_id)
+        return node is not None and node.status.state != pb.NODE_STATE_DOWN
+
+    def _current_tasks(self, service: pb.Service) -> dict[Key, list[pb.Task]]:
+        """The tasks that match the spec, except for unwanted ones that an outdated task has followed."""
+        revision = Revision(service, lambda node_id: self._nodes().get(node_id))
+
+        def is_as_wanted(task: pb.Task) -> bool:
+            if is_job(service.spec.mode):
+                return task.job_iteration == service.job_status.job_iteration
+            return task.spec_version == service.spec_version or not revision.is_outdated(task)
+
+        by_key: dict[Key, list[pb.Task]] = {}
+        for task in sorted(self._tasks.values(), key=_age):
+            if task.desired_state == pb.TASK_STATE_REMOVE:
+                continue
+            key = _key(task)
+            if is_as_wanted(task):
+                by_key.setdefault(key, []).append(task)
+            elif key in by_key:
+                by_key[key] = [t for t in by_key[key] if is_wanted(t)]
+        return {key: tasks for key, tasks in by_key.items() if tasks}
+
+    def _slot(self, service: pb.Service, key: Key, tasks: Sequence[pb.Task], now: float) -> Slot:
+        course = self._courses.setdefault(key, _Course())
+        task = _counting(tasks)
+        slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=_is_done(task))
+        failed = [t for t in tasks if _has_failed(t) and t.id not in course.forgiven]
+        if is_running(task):
+            # A finished rollout has already watched the tasks that it leaves.
+            is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
+            slot.running_seconds = self._running_seconds(task, now)
+            slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
+        elif not is_terminal(task.status.state):
+            self._seen_starting.add(task.id)
+        is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
+        slot.is_given_up = _is_given_up(task) and not any(map(is_wanted, tasks))
+        if is_steady:
+            course.forgiven.update(t.id for t in failed)
+        else:
+            slot.trouble = _trouble(slot, max(failed, key=_age, default=None))
+        is_to_end = self._must_complete or is_job(service.spec.mode)
+        slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
+        slot.is_settled = slot.is_up and is_steady
+        if is_steady or not (slot.trouble or self._is_too_slow(task)):
+            course.troubled_since = None
+        elif course.troubled_since is None:
+            course.troubled_since = now
+        has_ended = is_terminal(task.status.state) and not slot.is_done
+        rank = 0 if has_ended else task.status.state + 0.5 * slot.is_settled
+        if rank > course.best:
+            course.best = rank
+            course.best_since = self._progress_at = now
+        slot.is_slow = not slot.is_up and now - course.best_since >= SLOW_SECONDS
+        return slot
+
+    def _is_too_slow(self, task: pb.Task) -> bool:
+        """Whether the user's patience also limits this task, although nothing is wrong with it."""
+        return self._patience.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
+
+    def _running_seconds(self, task: pb.Task, now: float) -> float:
+        """How long the task has run, including the time before it was first seen."""
+        since = self._up_since.get(task.id)
+        if since is None:
+            ran = 0.0
+            if task.id not in self._seen_starting and task.HasField("running_since"):
+                ran = self._wall_clock() - task.running_since.ToMicroseconds() / 1e6
+            since = self._up_since[task.id] = now - max(0.0, ran)
+        return now - since
+
+    def _name_of(self, task: pb.Task) -> str:
+        return f"{self.name}.{task.slot}" if task.slot else f"{self.name} on {self._hostname_of(task)}"
+
+    def _hostname_of(self, task: pb.Task) -> str:
+        """The hostname of a task's node, if the task is named by it; else empty."""
+        if task.slot:
+            return ""
+        node = self._nodes().get(task.node_id, pb.Node())
+        return node.description.hostname or short_id(task.node_id)
+
+    def _is_over(self, outlook: Outlook, now: float) -> bool:
+        service = outlook.service
+        if service.update_status.state in ROLLING or self._cause or outlook.stopping:
+            return False
+        if not all(slot.is_settled for slot in outlook.slots.values()) or not outlook.all_up:
+            return self._is_tolerated(outlook)
+        if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
+            return True
+        # The cluster may be about to replace these tasks, or to add others.
+        return now - (self._known_since or 0) >= SETTLING_SECONDS
+
+    def _is_tolerated(self, outlook: Outlook) -> bool:
+        """Whether no more tasks fail than the update's configuration tolerates."""
+        ratio = outlook.service.spec.update_config.max_failure_ratio
+        if not self._has_rolled or not ratio or not outlook.total or len(outlook.slots) < outlook.total:
+            return False
+        failing = sum(not slot.is_settled for slot in outlook.slots.values())
+        return failing / outlook.total <= ratio and all(
+            slot.is_settled or slot.trouble for slot in outlook.slots.values()
+        )
+
+    def _check_given_up(self, outlook: Outlook, now: float) -> None:
+        """Raises NotConverged once a task has failed that will not be replaced."""
+        given_up = [slot for slot in outlook.slots.values() if slot.is_given_up]
+        is_at_work = is_job(outlook.service.spec.mode) and any(map(is_wanted, self._tasks.values()))
+        if not given_up or is_at_work or outlook.service.update_status.state in ROLLING:
+            self._given_up_since = None
+            return
+        if self._given_up_since is None:
+            self._given_up_since = now
+        if now - self._given_up_since >= SETTLING_SECONDS:
+            raise NotConverged(told(together((slot.name, slot.trouble) for slot in given_up)))
+
+    def _check_progress(self, outlook: Outlook, now: float) -> None:
+        """Records what is wrong. Raises NotConverged after too long without progress."""
+        if late := [
+            t for t in outlook.stopping if now - self._progress_at >= _grace_of(t) + self._patience.seconds
+        ]:
+            names = [self._name_of(task) for task in late]
+            raise GaveUp(self.name, {"it has not stopped": names}, self._patience, is_new=True)
+        pairs = [(slot.name, slot.trouble) for slot in outlook.slots.values() if slot.trouble]
+        outlook.troubles = together(pairs)
+        courses = [self._courses[key] for key in outlook.slots]
+        since = min((c.troubled_since for c in courses if c.troubled_since is not None), default=None)
+        if since is None and self._lacks_tasks(outlook):
+            since = self._progress_at
+        if since is None or now - max(since, self._progress_at) < self._patience.seconds:
+            return
+        slow = [(s.name, s.trouble or state_of(s.task)) for s in outlook.slots.values() if not s.is_settled]
+        reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
+        raise GaveUp(self.name, reasons, self._patience, is_new=not outlook.service.HasField("previous_spec"))
+
+    def _lacks_tasks(self, outlook: Outlook) -> bool:
+        """Whether the cluster has not created all tasks, for no known reason."""
+        if is_job(outlook.service.spec.mode) and outlook.slots:
+            return False
+        serving = {_key(task) for task in self._tasks.values() if is_running(task)}
+        return len(serving | outlook.slots.keys()) < outlook.total
+
+
+def _key(task: pb.Task) -> Key:
+    return (task.slot, "" if task.slot else task.node_id)
+
+
+def _age(task: pb.Task) -> tuple[int, int, int, str]:
+    """Sorts from the oldest to the newest."""
+    return (task.spec_version.index, task.created_at.seconds, task.created_at.nanos, task.id)
+
+
+def _counting(tasks: Sequence[pb.Task]) -> pb.Task:
+    """The completed task of a job, else the wanted task that has come farthest, else the last one."""
+    completed = [task for task in tasks if has_completed(task)]
+    wanted = [task for task in tasks if is_wanted(task)]
+    if completed or wanted:
+        return max(completed or wanted, key=lambda task: (task.status.state, _age(task)))
+    return max(tasks, key=_age)
+
+
+def _is_done(task: pb.Task) -> bool:
+    """Whether the task has ended with success, and nothing is to follow it."""
+    if task.status.state != pb.TASK_STATE_COMPLETE:
+        return False
+    return task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+
+
+def _has_failed(task: pb.Task) -> bool:
+    return task.status.state in _OWN_ENDS and not _is_done(task)
+
+
+def _is_given_up(task: pb.Task) -> bool:
+    return _has_failed(task) and task.desired_state > pb.TASK_STATE_COMPLETE
+
+
+def _grace_of(task: pb.Task) -> float:
+    container = task.spec.container_spec
+    has_own = container.HasField("stop_grace_period_ns")
+    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
+
+
+def monitor_of(service: pb.Service) -> float:
+    """How many seconds a new task must run to count as stable."""
+    config = service.spec.update_config
+    return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def _objection(service: pb.Service, node: pb.Node) -> str:
+    """Why a global service has no task on the node."""
+    if node.status.state == pb.NODE_STATE_DOWN:
+        return "down"
+    if node.spec.availability == pb.NODE_AVAILABILITY_DRAIN:
+        return "drained"
+    if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+        return "paused"
+    constraints = service.spec.task_template.placement.constraints
+    return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")
+
+
+def _why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:
+    objections = [_objection(service, node) for node in nodes]
+    counts = {text: objections.count(text) for text in objections}
+    return ", ".join(f"{count} {text}" for text, count in counts.items()) or "the swarm has no nodes"
+
+
+def _trouble(slot: Slot, failed: pb.Task | None) -> str:
+    task = slot.task
+    if failed is not None:
+        return f"{what_follows(failed, is_given_up=slot.is_given_up)}: {reason_of(failed)}"
+    return reason_of(task) if task.status.err else ""
+
+
+def gave_up(services: Sequence[GaveUp], see: str) -> str:
+    """Lists every reason once, then what happens to the services. `see` is the command that shows them."""
+    pairs = [(name, reason) for each in services for reason, names in each.reasons.items() for name in names]
+    names = [each.name for each in services]
+    text = (
+        f"{told(together(pairs), at_least=len(services))}\n"
+        f"Gave up waiting for service{'s' * (len(names) > 1)} {', '.join(names)} after {services[0].after} "
+        f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
+    )
+    if all(each.is_new for each in services):
+        return text
+    return f"{text}, or go back with `swarmlet service rollback {names[0] if len(names) == 1 else 'SERVICE'}`"

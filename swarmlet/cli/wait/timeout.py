@@ -1,0 +1,56 @@
+"""How long commands wait for the cluster: the flag `--wait-timeout`, and the message after Ctrl-C."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeVar
+
+import click
+
+from swarmlet.cli.framework.command import Flag
+from swarmlet.cli.values import DURATION, format_duration, parse_positive_duration
+
+WAIT_SECONDS_DEFAULT = 120.0
+INTERRUPTED = 130
+WAIT_TIMEOUT_HELP = (
+    "Give up once a service has made no progress for this long (default 2m while it has no suitable node or "
+    "fails again and again, no limit while images are pulled and health checks begin; 0 for no limit at all)"
+)
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+
+class Patience(NamedTuple):
+    """How long a service may make no progress."""
+
+    seconds: float = WAIT_SECONDS_DEFAULT
+    is_for_all: bool = False
+    """Whether the limit also applies to services that are slow but have not failed."""
+
+    def __str__(self) -> str:
+        return re.sub(r"(?<=[hm])0[ms]", "", format_duration(round(self.seconds * 1e9)))
+
+
+def parse_wait_timeout(text: str) -> Patience:
+    """Parses a duration, or a number of seconds as in `docker compose --wait-timeout`."""
+    nanoseconds = parse_positive_duration(f"{text}s" if text.isdecimal() else text)
+    return Patience(nanoseconds / 1e9 if nanoseconds else math.inf, is_for_all=True)
+
+
+def wait_timeout_flag(function: Decorated) -> Decorated:
+    """Adds `--wait-timeout`, as `wait_timeout`: a Patience, or None when not given."""
+    kind = Flag("duration", parse_wait_timeout, DURATION)
+    return click.option("--wait-timeout", type=kind, help=WAIT_TIMEOUT_HELP)(function)
+
+
+@contextmanager
+def may_be_left(see: str) -> Iterator[None]:
+    """For a block in which Ctrl-C stops only the waiting. `see` is the command that shows the progress."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        click.echo(f"Operation continuing in background.\nUse `swarmlet {see}` to check progress.")
+        raise click.exceptions.Exit(INTERRUPTED) from None

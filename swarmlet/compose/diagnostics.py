@@ -1,0 +1,68 @@
+"""Collects errors and warnings while Compose files are read."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from swarmlet.compose.limits import TooLarge
+from swarmlet.compose.yaml_loader import ComposeError
+
+PROBLEMS_TOLD_MAX = 50
+PROBLEMS_MAX = 500
+"""Reading ends with this many: each takes a search for what was meant."""
+
+
+@dataclass
+class Findings:
+    """The findings in all files of a project. Each is reported once, however often an alias repeats it."""
+
+    problems: list[ComposeError] = field(default_factory=list)
+    ignored: set[str] = field(default_factory=set)
+    """Keys that a swarm does not support."""
+    _surprises: dict[tuple[str, str], set[int]] = field(default_factory=dict)
+
+    def add(self, problem: ComposeError) -> None:
+        """Records an error, to be reported with all others. Raises TooLarge if there are too many."""
+        self.problems.append(problem)
+        if len(self.problems) >= PROBLEMS_MAX:
+            error = TooLarge(f"{self._text()}\nReading stopped after {PROBLEMS_MAX} errors")
+            error.is_located = True
+            raise error
+
+    def surprise(self, file: str, line: int, text: str) -> None:
+        """Records a warning about a value that Docker interprets in a way the author hardly meant."""
+        self._surprises.setdefault((file, text), set()).add(line)
+
+    def check(self) -> None:
+        """Raises ComposeError with all errors, a line each."""
+        if self.problems:
+            raise ComposeError(self._text())
+
+    def _text(self) -> str:
+        told: dict[tuple[str, int, str], str] = {}
+        for problem in self.problems:
+            told.setdefault((problem.file, problem.line, problem.reason), str(problem))
+        lines = [told[place] for place in sorted(told, key=lambda place: place[:2])]
+        if len(lines) > PROBLEMS_TOLD_MAX:
+            lines[PROBLEMS_TOLD_MAX:] = [f"... and {len(lines) - PROBLEMS_TOLD_MAX} more"]
+        return "\n".join(lines)
+
+    def surprises(self) -> Sequence[str]:
+        """The warnings, each once with all its lines: `stack.yml:3, 7: ...`."""
+        return [
+            f"{file}:{', '.join(str(line) for line in sorted(lines))}: {text}"
+            for (file, text), lines in sorted(self._surprises.items())
+        ]
+
+
+def ignored_options(ignored: set[str], deprecated: Mapping[str, str]) -> list[str]:
+    """The warnings of Docker's client."""
+    warnings = []
+    unsupported = sorted(ignored - deprecated.keys())
+    if unsupported:
+        warnings.append(f"Ignoring unsupported options: {', '.join(unsupported)}\n")
+    told = [f"{key}: {deprecated[key]}" for key in sorted(ignored & deprecated.keys())]
+    if told:
+        warnings.append("Ignoring deprecated options:\n\n" + "\n\n".join(told) + "\n")
+    return warnings

@@ -1,0 +1,225 @@
+"""Writes a running stack as a Compose file, however it was deployed, so that it can be edited as one.
+
+Settings that a Compose file cannot express are left out. To apply an edited file, use `changed` to find what
+differs from the one written here, and change only that: this keeps those settings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.docker_json import to_docker
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.compose import IMAGE_LABEL, schema
+from swarmlet.compose.output import dump
+from swarmlet.compose.service import DEFAULT_FILE, DEFAULT_NETWORK
+from swarmlet.registry.reference import with_tag
+
+_NOT_IN_KEYS = re.compile(r"[^a-zA-Z0-9._-]+")
+_MODES = {
+    "Replicated": None,
+    "Global": "global",
+    "ReplicatedJob": "replicated-job",
+    "GlobalJob": "global-job",
+}
+
+
+def describe(
+    stack: str,
+    services: Sequence[pb.Service],
+    networks: Sequence[pb.Network],
+    configs: Sequence[pb.Config],
+) -> str:
+    """`networks` and `configs` must include all that the services use; configs with their data."""
+    found = _Description(stack, networks, configs)
+    described = {
+        found.short(service.spec.name): found.service(to_docker(service.spec))
+        for service in sorted(services, key=lambda service: service.spec.name)
+    }
+    return dump(_kept({"services": described, **found.parts()}))
+
+
+def changed(before: Any, after: Any, present: Any) -> Any:
+    """Applies the differences between `before` and `after` to `present`; all are Docker's JSON."""
+    if before == after:
+        return present
+    if isinstance(after, list) and isinstance(before, list) and isinstance(present, list):
+        return _with_entries(before, after, present)
+    if not (isinstance(after, dict) and isinstance(before, dict) and isinstance(present, dict)):
+        return after
+    found = dict(present)
+    for key in before.keys() | after.keys():
+        if key not in after:
+            found.pop(key, None)
+        elif before.get(key) != after[key]:
+            found[key] = changed(before.get(key), after[key], present.get(key))
+    return found
+
+
+def _with_entries(before: list[Any], after: list[Any], present: list[Any]) -> list[Any]:
+    """`after`, with its unchanged entries as `present` has them."""
+    known, whole = ({repr(item) for item in items} for items in (before, present))
+    # Lists of variables or ports are long, and their entries mostly need no search.
+    partial = known - whole
+    return [
+        _as_present(item, present) if isinstance(item, dict) and repr(item) in partial else item
+        for item in after
+    ]
+
+
+def _as_present(item: Any, present: Sequence[Any]) -> Any:
+    """The entry of `present` that `item` describes, with the settings that a file cannot express."""
+    return next((each for each in present if _is_part(item, each)), item)
+
+
+def _is_part(described: Any, whole: Any) -> bool:
+    if not (isinstance(described, dict) and isinstance(whole, dict)):
+        return bool(described == whole)
+    return all(_is_part(value, whole.get(key, {})) for key, value in described.items())
+
+
+class _Description:
+    def __init__(self, stack: str, networks: Sequence[pb.Network], configs: Sequence[pb.Config]) -> None:
+        self._stack = stack
+        self._networks = {network.id: network for network in networks}
+        self._configs = {config.spec.name: config for config in configs}
+        self._parts: dict[str, dict[str, Any]] = {
+            noun: {} for noun in ("networks", "volumes", "secrets", "configs")
+        }
+
+    def short(self, name: str) -> str:
+        return name.removeprefix(f"{self._stack}_")
+
+    def parts(self) -> dict[str, Any]:
+        if self._parts["networks"].get(DEFAULT_NETWORK, self) is None:
+            # Every stack has it without a declaration.
+            del self._parts["networks"][DEFAULT_NETWORK]
+        return {noun: dict(sorted(found.items())) for noun, found in self._parts.items()}
+
+    def _declare(self, noun: str, name: str, described: Mapping[str, Any]) -> str:
+        """Declares an object, as `described`, and returns its name in the file."""
+        # A volume's name may be a template.
+        short = _NOT_IN_KEYS.sub("_", self.short(name))
+        is_named = described.get("external") or name != f"{self._stack}_{short}"
+        self._parts[noun][short] = {**({"name": name} if is_named else {}), **described} or None
+        return short
+
+    def service(self, spec: Mapping[str, Any]) -> dict[str, Any]:
+        template = spec["TaskTemplate"]
+        container = template.get("ContainerSpec", {})
+        return _kept(
+            {
+                "image": _image(container.get("Image", ""), spec["Labels"].get(IMAGE_LABEL, "")),
+                **schema.SERVICE.to_file(container),
+                "ports": [
+                    schema.PORT.to_file(port) for port in spec.get("EndpointSpec", {}).get("Ports", ())
+                ],
+                "networks": self._attachments(template.get("Networks", ()), spec["Name"]),
+                "volumes": [self._volume(mount) for mount in container.get("Mounts", ())],
+                "secrets": self._files("secrets", container.get("Secrets", ())),
+                "configs": self._files("configs", container.get("Configs", ())),
+                **schema.DNS.to_file(container.get("DNSConfig", {})),
+                "labels": _labels(container.get("Labels", {})),
+                "logging": schema.LOGGING.to_file(template.get("LogDriver", {})),
+                "deploy": _deploy(spec, template),
+                schema.EXTENSION: _extension(spec["Mode"], template),
+            }
+        )
+
+    def _attachments(self, attachments: Sequence[Mapping[str, Any]], service: str) -> dict[str, Any] | None:
+        found = {}
+        for attachment in attachments:
+            network = self._networks.get(attachment["Target"])
+            if network is None:
+                continue
+            spec = network.spec
+            described = {
+                "attachable": spec.attachable,
+                "internal": spec.internal_only,
+                "driver_opts": dict(spec.driver_configuration.options),
+            }
+            own = spec.labels.get(STACK_LABEL) == self._stack
+            name = self._declare("networks", spec.name, _kept(described) if own else {"external": True})
+            aliases = [alias for alias in attachment.get("Aliases", ()) if alias != self.short(service)]
+            found[name] = _kept({"aliases": aliases, "driver_opts": attachment.get("DriverOpts")}) or None
+        return None if [*found] == [DEFAULT_NETWORK] and not found[DEFAULT_NETWORK] else found
+
+    def _volume(self, mount: Mapping[str, Any]) -> dict[str, Any]:
+        kind, source = mount["Type"], mount.get("Source", "")
+        options = mount.get("VolumeOptions", {})
+        if kind == "volume" and source:
+            own = options.get("Labels", {}).get(STACK_LABEL) == self._stack
+            driver = options.get("DriverConfig", {})
+            described = _kept({"driver": driver.get("Name"), "driver_opts": driver.get("Options")})
+            source = self._declare("volumes", source, described if own else {"external": True})
+        return schema.MOUNT.to_file({**mount, "Source": source})
+
+    def _files(self, noun: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
+        found: list[Any] = []
+        for reference in references:
+            file = reference.get("File")
+            if file is None:
+                continue
+            name = reference["ConfigName" if noun == "configs" else "SecretName"]
+            own = self._own_config(name) if noun == "configs" else None
+            short = self._declare(noun, name, own or {"external": True})
+            defaults = {**DEFAULT_FILE, "Name": short}
+            details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults[k]})
+            found.append({"source": short, **details} if details else short)
+        return found
+
+    def _own_config(self, name: str) -> dict[str, Any] | None:
+        """A config that the stack owns; None for others, and for data that is not text."""
+        config = self._configs.get(name)
+        if config is None or config.spec.labels.get(STACK_LABEL) != self._stack:
+            return None
+        try:
+            text = config.spec.data.decode()
+        except UnicodeDecodeError:
+            return None
+        labels, driver = _labels(config.spec.labels), config.spec.templating.name
+        return {"content": text, **_kept({"labels": labels, "template_driver": driver})}
+
+
+def _kept(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Leaves out keys with empty values."""
+    return {key: value for key, value in found.items() if value not in (None, "", [], {}, False)}
+
+
+def _image(image: str, deployed: str) -> str:
+    """The image as in the stack's own file, without the digest, if the service still runs that one."""
+    return deployed if deployed and image.partition("@")[0] == with_tag(deployed) else image
+
+
+def _labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in labels.items() if not name.startswith("com.docker.stack.")}
+
+
+def _deploy(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    ((mode, settings),) = spec["Mode"].items()
+    replicas = settings.get("Replicas", settings.get("TotalCompletions"))
+    found = _kept(
+        {
+            "mode": _MODES[mode],
+            "endpoint_mode": "dnsrr" if spec.get("EndpointSpec", {}).get("Mode") == "dnsrr" else None,
+            "labels": _labels(spec["Labels"]),
+            **schema.DEPLOY.to_file({**spec, **template}),
+        }
+    )
+    return found if replicas is None else {"replicas": replicas, **found}
+
+
+def _extension(mode: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    ((_, settings),) = mode.items()
+    found = {
+        **settings,
+        **settings.get("Schedule", {}),
+        **template.get("RestartPolicy", {}),
+        **template.get("Placement", {}),
+    }
+    if "Autoscale" in found:
+        found["Autoscale"] = {"Min": 0, **found["Autoscale"]}
+    return schema.EXTRAS.to_file(found)

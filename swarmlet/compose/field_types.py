@@ -1,0 +1,547 @@
+"""The kinds of values in a Compose file: how each is validated and read, and how files are merged.
+
+Reading gives a value's one long form, which `stack config` prints, and leaves out empty values.
+Merging follows Docker's client: a later file adds to lists and mappings, and its empty, zero or
+false values change nothing. Extending, which Docker's client does not have, follows Compose: the
+extending service's values win even then, and lists get no duplicates.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from swarmlet.compose.diagnostics import Findings
+from swarmlet.compose.limits import Budget
+from swarmlet.compose.suggestions import nearest, odd_character
+from swarmlet.compose.yaml_loader import BROKEN, GLUED_KEY, ComposeError, Document, KeyPath, dotted
+from swarmlet.util.quantities import format_duration, parse_bytes, parse_cpus, parse_duration
+
+_OBJECT_NAME = re.compile(r"[a-zA-Z0-9._-]+")
+_INTEGER = re.compile(r"[-+]?[0-9]{1,20}")
+_OCTAL = re.compile(r"[0-7]{1,5}")
+_OCTAL_LOOKING = re.compile(r"[-+]?0[0-7]+")
+_IN_CURLY_QUOTES = re.compile("[“”„‘’].*[“”‘’]", re.DOTALL)
+_YES = ("y", "yes", "true", "on")
+_NO = ("n", "no", "false", "off")
+_UNITS = ("", "K", "M", "G", "T")
+_FLOAT_WITH_EXPONENT_FROM = 1e21
+
+# Warnings about values that have a surprising meaning, as in Docker's client.
+OTHER_TEXT = (
+    "without quotes this value changes, as 3.10 becomes 3.1, 0123 becomes 83 and True becomes true: "
+    "put it in quotes"
+)
+TEXT_HERE = (
+    "yes, no, on, off and 22:22 without quotes are text here, but not to other YAML parsers: put them in "
+    "quotes"
+)
+OCTAL = "a number that begins with 0 is octal, as 010 is 8: leave the 0 out"
+CURLY_QUOTES = "curly quotes are part of the text: write straight ones"
+BLANK_IN_NAME = "the space before = is part of the name: remove it, and the one after it"
+DECIMAL_MODE = "a file mode that does not begin with 0 is decimal: write 0644, not 644"
+
+
+@dataclass(frozen=True)
+class Place:
+    """The place of a value in a file."""
+
+    document: Document
+    findings: Findings
+    budget: Budget
+    emptied: set[KeyPath]
+    """Collects the paths of values that are left out because they are empty, zero or false."""
+    path: KeyPath = ()
+    records: tuple[tuple[KeyPath, Record], ...] = ()
+    """The records around the value, the outermost first, with their paths."""
+    keeps_variables: bool = False
+    """Whether variables are not replaced, so that some values are not known yet."""
+
+    def __truediv__(self, key: str | int) -> Place:
+        return replace(self, path=(*self.path, key))
+
+    def read(self, kind: Kind, value: Any) -> Any:
+        """The value here as `kind` reads it; BROKEN, with an error recorded, if it is invalid."""
+        if value is BROKEN:
+            return BROKEN
+        if isinstance(value, str) and _IN_CURLY_QUOTES.fullmatch(value):
+            self.surprise(CURLY_QUOTES)
+        has_variables = isinstance(value, str) and "$" in value.replace("$$", "")
+        if has_variables and self.keeps_variables and kind.needs_value:
+            return value
+        try:
+            return kind.read(value, self)
+        except ComposeError as error:
+            self.findings.add(error)
+            return BROKEN
+
+    @property
+    def written(self) -> str | None:
+        """The source of an unquoted value that is not text, or not to other YAML readers; else None."""
+        return self.document.written.get(self.path)
+
+    def misfit(self, text: str) -> ComposeError:
+        """The error `services.web.image must be a string`, with file and line."""
+        return self.document.error(self.path, f"{dotted(self.path) or '(root)'} {text}", reason=text)
+
+    def surprise(self, text: str) -> None:
+        self.findings.surprise(self.document.name, self.document.line_of(self.path), text)
+
+    def ignore(self, key: str) -> None:
+        """Records an ignored key, without the name of the service or network that has it."""
+        noun, inner = self.path[:1], [part for part in self.path[2:] if isinstance(part, str)]
+        parts = [*(str(part) for part in noun if part != "services"), *inner, key]
+        self.findings.ignored.add(".".join(parts))
+
+
+@dataclass(frozen=True)
+class Kind:
+    api: str = field(default="", kw_only=True)
+    """The value's name in Docker's API, if the API has one that means the same."""
+
+    needs_value = True
+    """Whether reading converts a text, which then must not contain variables any more."""
+    is_collection = False
+    """Whether extending adds to the value, so that an empty one changes nothing."""
+
+    def read(self, value: Any, place: Place) -> Any:
+        """The value in its long form. Raises ComposeError for an invalid one."""
+        raise NotImplementedError
+
+    def merge(self, base: Any, later: Any) -> Any:
+        """The result of merging a later file's value, `later`."""
+        return later or base
+
+    def extend(self, base: Any, own: Any) -> Any:
+        """The value of a service that has `own`, and extends one that has `base`."""
+        return own
+
+    def is_absent(self, value: Any) -> bool:
+        """Whether a value that was read means the same as a missing one."""
+        return value is None or value in ("", [], {}, False)
+
+    def to_api(self, value: Any) -> Any:
+        """A value that was read, as Docker's API has it."""
+        return value
+
+    def to_file(self, value: Any) -> Any:
+        """The reverse of `to_api`."""
+        return value
+
+
+class Text(Kind):
+    needs_value = False
+
+    def read(self, value: Any, place: Place) -> str:
+        if not isinstance(value, str):
+            raise place.misfit("must be a string")
+        return value
+
+
+class Scalar(Kind):
+    """Text, or a number that is read as its text."""
+
+    needs_value = False
+
+    def read(self, value: Any, place: Place) -> str:
+        if isinstance(value, list | dict) or value is None:
+            raise place.misfit("must be a string or number")
+        return text_of(value)
+
+
+class Value(Scalar):
+    """A scalar for other code to parse, which may depend on how it is written."""
+
+    def read(self, value: Any, place: Place) -> str:
+        text = super().read(value, place)
+        if place.written is not None:
+            if text != place.written:
+                place.surprise(OTHER_TEXT)
+            elif isinstance(value, str):
+                place.surprise(TEXT_HERE)
+        return text
+
+
+@dataclass(frozen=True)
+class Word(Kind):
+    words: Sequence[str]
+    default: str = ""
+    """The API's value for a key that a file can leave out."""
+
+    def read(self, value: Any, place: Place) -> str:
+        if value == "":
+            return ""
+        if not isinstance(value, str) or value.lower() not in self.words:
+            listed = ", ".join(f'"{word}"' for word in self.words)
+            raise place.misfit(f"must be one of the following: {listed}")
+        return value.lower()
+
+    def to_file(self, value: str) -> str:
+        return "" if value == self.default else value
+
+
+@dataclass(frozen=True)
+class Integer(Kind):
+    least: int = 0
+
+    def read(self, value: Any, place: Place) -> int:
+        if isinstance(value, str) and _INTEGER.fullmatch(value):
+            value = int(value)
+        if isinstance(value, float) and value.is_integer():
+            value = int(value)
+        if not isinstance(value, int) or isinstance(value, bool):
+            raise place.misfit("must be a integer")
+        self._compare(value, place)
+        if not self.least <= value < 2**63:
+            raise place.misfit(f"must be at least {self.least}" if value < self.least else "is too large")
+        return value
+
+    def _compare(self, value: int, place: Place) -> None:
+        """Warns if the value differs from what its source suggests."""
+        if _OCTAL_LOOKING.fullmatch(place.written or ""):
+            place.surprise(OCTAL)
+
+
+class Count(Integer):
+    """A number for which zero differs from a missing value."""
+
+    def merge(self, base: int, later: int) -> int:
+        return later
+
+    def is_absent(self, value: Any) -> bool:
+        return value is None
+
+
+class FileMode(Count):
+    """A file's mode; in a string it is octal."""
+
+    def read(self, value: Any, place: Place) -> int:
+        if isinstance(value, str) and _OCTAL.fullmatch(value):
+            return int(value, 8)
+        return super().read(value, place)
+
+    def _compare(self, value: int, place: Place) -> None:
+        text = place.written or ""
+        is_decimal = _OCTAL.fullmatch(text) and not text.startswith("0")
+        # 511 is how programs write 0777.
+        if is_decimal and _is_usual(int(text, 8)) and value != 0o777:
+            place.surprise(DECIMAL_MODE)
+
+
+def _is_usual(mode: int) -> bool:
+    """Whether it lets the group do no more than the owner, and others no more than the group."""
+    owner, group, others = mode >> 6 & 7, mode >> 3 & 7, mode & 7
+    return owner in (4, 5, 6, 7) and group | owner == owner and others | group == group
+
+
+class Decimal(Kind):
+    def read(self, value: Any, place: Place) -> float:
+        if isinstance(value, str | int | float) and not isinstance(value, bool):
+            try:
+                return float(value)
+            except ValueError:
+                pass  # reported below
+        raise place.misfit("must be a number")
+
+
+class Flag(Kind):
+    def read(self, value: Any, place: Place) -> bool:
+        if isinstance(value, str) and value.lower() in (*_YES, *_NO):
+            return value.lower() in _YES
+        if not isinstance(value, bool):
+            raise place.misfit("must be a boolean")
+        return value
+
+
+class Switch(Flag):
+    """A flag for which `false` differs from a missing value."""
+
+    def is_absent(self, value: Any) -> bool:
+        return value is None
+
+
+class Duration(Kind):
+    def read(self, value: Any, place: Place) -> str:
+        try:
+            return format_duration(parse_duration(text_of(value)))
+        except ValueError as error:
+            raise place.misfit(f"must be a duration such as 1m30s: {error}") from None
+
+    def merge(self, base: str, later: str) -> str:
+        return base if later == "0s" else later
+
+    def to_api(self, value: str) -> int:
+        return parse_duration(value)
+
+    def to_file(self, value: int) -> str:
+        return format_duration(value)
+
+
+class Size(Kind):
+    """A size such as 512m, read as the number of bytes, in text."""
+
+    def read(self, value: Any, place: Place) -> str:
+        try:
+            return str(parse_bytes(text_of(value)))
+        except ValueError as error:
+            raise place.misfit(f"must be a size such as 512m: {error}") from None
+
+    def to_api(self, value: str) -> int:
+        return int(value)
+
+    def to_file(self, value: int) -> str:
+        """In the largest unit that gives a whole number."""
+        unit = 0
+        while value and value % 1024 == 0 and unit < len(_UNITS) - 1:
+            value, unit = value // 1024, unit + 1
+        return f"{value}{_UNITS[unit]}"
+
+
+class Processors(Scalar):
+    needs_value = True
+
+    def read(self, value: Any, place: Place) -> str:
+        text = super().read(value, place)
+        try:
+            parse_cpus(text)
+        except ValueError as error:
+            raise place.misfit(f"must be a number of processors: {error}") from None
+        return text
+
+    def to_api(self, value: str) -> int:
+        return parse_cpus(value)
+
+    def to_file(self, value: int) -> str:
+        return f"{value / 1e9:g}"
+
+
+@dataclass(frozen=True)
+class Items(Kind):
+    item: Kind
+
+    is_collection = True
+
+    def read(self, value: Any, place: Place) -> list[Any]:
+        if not isinstance(value, list):
+            raise place.misfit("must be a list")
+        found = [(place / number).read(self.item, item) for number, item in enumerate(value)]
+        return [item for item in found if item is not BROKEN]
+
+    def merge(self, base: list[Any], later: list[Any]) -> list[Any]:
+        return [*base, *later]
+
+    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
+        return [*{repr(item): item for item in (*base, *own)}.values()]
+
+    def to_api(self, value: list[Any]) -> list[Any]:
+        return [self.item.to_api(item) for item in value]
+
+    def to_file(self, value: list[Any]) -> list[Any]:
+        return [item for item in map(self.item.to_file, value) if item != {}]
+
+
+class TextOrItems(Items):
+    """`dns: 1.1.1.1` means the same as a list with one item."""
+
+    def read(self, value: Any, place: Place) -> list[Any]:
+        return super().read([value] if isinstance(value, str) else value, place)
+
+
+class Pair(Text):
+    """`KEY=value`, or a key alone."""
+
+    def read(self, value: Any, place: Place) -> str:
+        if isinstance(value, dict) and len(value) == 1:
+            raise place.misfit(f"must be a string: write {next(iter(value))}=VALUE, or no dash before it")
+        text = super().read(value, place)
+        if text.partition("=")[0].endswith((" ", "\t")):
+            place.surprise(BLANK_IN_NAME)
+        return text
+
+
+@dataclass(frozen=True)
+class Pairs(Kind):
+    """`KEY: value` or a list of `KEY=value`; a key alone has the value `alone`."""
+
+    alone: str | None = ""
+
+    is_collection = True
+
+    def read(self, value: Any, place: Place) -> dict[str, Any]:
+        if isinstance(value, list):
+            entries = Items(Pair()).read(value, place)
+            split = [entry.partition("=") for entry in entries]
+            return {key: text if equals else self.alone for key, equals, text in split}
+        if not isinstance(value, dict):
+            raise place.misfit("must be a mapping or a list")
+        found = {
+            key: self.alone if item is None else (place / key).read(Value(), item)
+            for key, item in value.items()
+        }
+        return {key: item for key, item in found.items() if item is not BROKEN}
+
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        return {**base, **later}
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        return {**base, **own}
+
+
+class Environment(Pairs):
+    """An empty variable in a later file does not change the value."""
+
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        return {**later, **base, **{key: value for key, value in later.items() if value}}
+
+    def to_api(self, value: dict[str, str | None]) -> list[str]:
+        return sorted(name if item is None else f"{name}={item}" for name, item in value.items())
+
+    def to_file(self, value: list[str]) -> dict[str, str | None]:
+        parts = (entry.partition("=") for entry in value)
+        return {name: item if equals else None for name, equals, item in parts}
+
+
+class Options(Pairs):
+    """Like Pairs, but never a list."""
+
+    def read(self, value: Any, place: Place) -> dict[str, Any]:
+        if not isinstance(value, dict):
+            raise place.misfit("must be a mapping")
+        return super().read(value, place)
+
+
+@dataclass(frozen=True)
+class Record(Kind):
+    """A mapping with known keys, and any that begin with x-."""
+
+    fields: Mapping[str, Kind]
+    required: Sequence[str] = ()
+    unused: Sequence[str] = ()
+    """Keys of the Compose specification that a swarm does not support: ignored with a warning."""
+
+    is_collection = True
+
+    def read(self, value: Any, place: Place) -> Any:
+        if not isinstance(value, dict | None):
+            glued = isinstance(value, str) and GLUED_KEY.match(value)
+            advice = f': write a space after "{glued[1]}:"' if glued else ""
+            raise place.misfit(f"must be a mapping{advice}")
+        inside = replace(place, records=(*place.records, (place.path, self)))
+        found = {}
+        for key, item in (value or {}).items():
+            kind = self.fields.get(key)
+            if kind is not None:
+                read = (inside / key).read(kind, item)
+                if not kind.is_absent(read):
+                    found[key] = read
+                elif not kind.is_collection:
+                    place.emptied.add((*place.path, key))
+            elif key in self.unused:
+                place.ignore(key)
+            elif not key.startswith("x-"):
+                place.findings.add(self._unknown(key, item, inside))
+        for key in self.required:
+            if key not in found:
+                raise place.misfit(f"{key} is required")
+            if found[key] is BROKEN:
+                return BROKEN
+        return {key: item for key, item in found.items() if item is not BROKEN}
+
+    def _unknown(self, key: str, item: Any, place: Place) -> ComposeError:
+        """In the words of Docker's client, and with what was probably meant."""
+        reason = f"Additional property {key} is not allowed"
+        odd, meant = odd_character(key), self._meant(key, place)
+        if odd:
+            reason += f": it has the character {odd}"
+        elif not place.path and isinstance(item, dict) and item.keys() & {"image", "build"}:
+            reason += ": it looks like a service, which belongs below services:"
+        elif meant:
+            is_here = meant[:-1] == place.path
+            reason += f"; did you mean {meant[-1] if is_here else dotted(meant)}?"
+        text = f"{dotted(place.path) or '(root)'} {reason}"
+        return place.document.error((*place.path, key), text, reason=reason, about=meant)
+
+    def _meant(self, key: str, place: Place) -> KeyPath:
+        """The path that was probably meant: of the same key further in or out, or of a similar one here."""
+        if inside := self._way_to(key):
+            return *place.path, *inside
+        for path, record in reversed(place.records):
+            if key in record.fields:
+                return *path, key
+        name = nearest(key, (*self.fields, *self.unused))
+        return (*place.path, name) if name else ()
+
+    def _way_to(self, key: str) -> KeyPath:
+        if key in self.fields:
+            return (key,)
+        ways = ((name, kind._way_to(key)) for name, kind in self.fields.items() if isinstance(kind, Record))
+        return next(((name, *way) for name, way in ways if way), ())
+
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        both = {key: self.fields[key].merge(base[key], later[key]) for key in base if key in later}
+        return {**base, **later, **both}
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        both = {key: self.fields[key].extend(base[key], own[key]) for key in base if key in own}
+        return {**base, **own, **both}
+
+    def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
+        """The values that Docker's API has too, by their names there."""
+        known = {key: kind for key, kind in self.fields.items() if kind.api and key in value}
+        return {kind.api: kind.to_api(value[key]) for key, kind in known.items()}
+
+    def to_file(self, value: Mapping[str, Any]) -> dict[str, Any]:
+        known = {key: kind for key, kind in self.fields.items() if kind.api in value}
+        found = {key: kind.to_file(value[kind.api]) for key, kind in known.items()}
+        return {key: item for key, item in found.items() if not known[key].is_absent(item)}
+
+
+@dataclass(frozen=True)
+class Named(Kind):
+    """Objects by name. A later file's object replaces one of the same name."""
+
+    item: Kind
+
+    is_collection = True
+
+    def read(self, value: Any, place: Place) -> dict[str, Any]:
+        if value is None:
+            return {}
+        if not isinstance(value, dict):
+            raise place.misfit("must be a mapping")
+        for name in value:
+            if not _OBJECT_NAME.fullmatch(name):
+                place.findings.add(
+                    (place / name).misfit("is not a valid name: only [a-zA-Z0-9._-] are allowed")
+                )
+        found = {name: (place / name).read(self.item, item) for name, item in value.items()}
+        # Invalid objects are kept, empty, so that references to them are not errors too.
+        return {name: {} if item is BROKEN else item for name, item in found.items()}
+
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        return {**base, **later}
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        both = {
+            name: self.item.extend(base[name], own[name]) for name in base if base[name] and own.get(name)
+        }
+        return {**base, **own, **both}
+
+
+class Merged(Named):
+    """Objects by name. A later file's object is merged into one of the same name."""
+
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        both = {name: self.item.merge(base[name], later[name]) for name in base if name in later}
+        return {**base, **later, **both}
+
+
+def text_of(value: Any) -> str:
+    """A scalar as Go prints it: `1.0` becomes "1"."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, float) and value.is_integer() and abs(value) < _FLOAT_WITH_EXPONENT_FROM:
+        return str(int(value))
+    return str(value)

@@ -1,0 +1,164 @@
+"""What the parts of `Control` share: how they write to the store, and how they show its objects.
+
+A write is done once per operation id, on the leader, and never based on old state. Every object that
+control returns passes `Part._prepare`: it removes secrets, and adds what only this manager knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable, Sequence
+from copy import deepcopy
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, TypeVar
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.ids import new_id
+from swarmlet.ca.root import CERT_EXPIRY_MIN
+from swarmlet.control.interface import ControlInterface
+from swarmlet.control.leader_only import not_leader
+from swarmlet.raft.consensus import Agreement
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import StoredObject, T
+
+if TYPE_CHECKING:
+    from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+V = TypeVar("V")
+
+OBJECTS_AT_A_TIME = 500
+"""Objects copied before other work gets a turn on the event loop."""
+
+
+@dataclass(eq=False, repr=False)
+class Part(ControlInterface):
+    store: Store
+    _: KW_ONLY
+    agreement: Agreement
+    now: Callable[[], datetime]
+    """UTC."""
+    rng: random.Random
+    """For ids and names."""
+    token_rng: random.Random = field(default_factory=random.SystemRandom)
+    """For join tokens, which must not be predictable from public ids. Set in simulations only."""
+    cert_expiry_min: timedelta = CERT_EXPIRY_MIN
+
+    def _operation_id(self, asked: str) -> str:
+        """The caller's operation id, or a new one if it is empty."""
+        return asked or new_id(self.rng)
+
+    async def _commit(self, operation_id: str, change: Callable[[Transaction], None]) -> int:
+        """Commits the changes of `change`; returns the raft index from which they are visible.
+
+        Without an `operation_id` it is a new operation. One that was already carried out is not repeated:
+        its index is returned. If `change` changes nothing, the index is that of the state it was based on.
+        Raises what `change` raises, NotLeader, Unavailable or UnknownOutcome.
+        """
+        operation_id = self._operation_id(operation_id)
+        if not self.agreement.is_leader:
+            raise not_leader(self.agreement)
+
+        before = self.store.applied_index
+        refusal: SwarmletError | None = None
+        try:
+            await self.store.update(change, operation_id=operation_id)
+        except (NotLeader, Unavailable, UnknownOutcome):
+            raise
+        except SwarmletError as error:
+            refusal = error
+        if self.store.operation_index(operation_id) is None:
+            # A leader that was replaced without noticing must not answer from its old state, neither with a
+            # refusal nor with success.
+            await self.agreement.barrier()
+            if self.store.applied_index != before:
+                # The result is final now: this state is newer than the call.
+                await self.store.update(change, operation_id=operation_id)
+            elif refusal is not None:
+                raise refusal
+        index = self.store.operation_index(operation_id)
+        return self.store.applied_index if index is None else index
+
+    def _shown(self, value: T) -> T:
+        """A prepared copy."""
+        copy = deepcopy(value)
+        self._prepare(copy)
+        return copy
+
+    async def _add_all(self, shown: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
+        """Adds prepared copies, `in_turns`."""
+        async for value in in_turns(values):
+            copy = shown.add()
+            copy.CopyFrom(value)
+            self._prepare(copy)
+
+    def _prepare(self, value: StoredObject) -> None:
+        """Changes an outgoing copy in place, never the stored object."""
+        match value:
+            case pb.Service():
+                _hide_pull_auth(value.spec.task_template)
+                _hide_pull_auth(value.previous_spec.task_template)
+            case pb.Task():
+                _hide_pull_auth(value.spec)
+            case pb.Cluster():
+                value.ClearField("root_ca")
+                value.ClearField("unlock_key")
+                value.ClearField("overlay_keys")
+                value.ClearField("access_tokens")
+                # The certificate is removed with its key: otherwise, writing back the spec would ask for a
+                # root without a key.
+                if value.spec.HasField("ca_config"):
+                    value.spec.ca_config.ClearField("signing_ca_key")
+                    value.spec.ca_config.ClearField("signing_ca_cert")
+            case pb.Secret():
+                if value.spec.data:
+                    value.spec.ClearField("data")
+            case pb.Network():
+                value.ClearField("next_places")
+            case pb.Node():
+                self._tell_manager_status(value)
+            case _:
+                pass
+
+    def _tell_manager_status(self, node: pb.Node) -> None:
+        """Replaces the stored status of a manager by the present one."""
+        stored = node.manager_status.reachability
+        node.ClearField("manager_status")
+        member = next((m for m in self.agreement.members if m.node_id == node.id), None)
+        if member is None:
+            return
+        leader = self.agreement.leader
+        node.manager_status.addr = member.address
+        node.manager_status.leader = leader is not None and leader.node_id == node.id
+        node.manager_status.reachability = self._reachability(node, stored)
+
+    def _reachability(self, node: pb.Node, stored: pb.Reachability.ValueType) -> pb.Reachability.ValueType:
+        if node.id == self.agreement.node_id:
+            return pb.REACHABILITY_REACHABLE
+        if self.agreement.is_leader:
+            reached = node.id in self.agreement.reachable()
+            return pb.REACHABILITY_REACHABLE if reached else pb.REACHABILITY_UNREACHABLE
+        if self.agreement.leader is None and node.id in self.agreement.unreachable():
+            return pb.REACHABILITY_UNREACHABLE
+        # Only the leader is connected to all managers; others rely on what the leader has stored.
+        lost = node.status.state == pb.NODE_STATE_DOWN or stored == pb.REACHABILITY_UNREACHABLE
+        return pb.REACHABILITY_UNREACHABLE if lost else pb.REACHABILITY_REACHABLE
+
+
+async def in_turns(values: Sequence[V]) -> AsyncIterator[V]:
+    """Yields the values, pausing now and then for the event loop.
+
+    Stored objects never change, so a list taken from the view stays consistent.
+    """
+    for number, value in enumerate(values, start=1):
+        yield value
+        if number % OBJECTS_AT_A_TIME == 0:
+            await asyncio.sleep(0)
+
+
+def _hide_pull_auth(template: pb.TaskSpec) -> None:
+    # Clearing a field of an absent message would make it present.
+    if template.container_spec.pull_auth:
+        template.container_spec.ClearField("pull_auth")

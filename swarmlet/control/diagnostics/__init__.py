@@ -1,0 +1,1 @@
+"""`network diagnose` on the leader: compares the nodes' reports with the cluster's state."""

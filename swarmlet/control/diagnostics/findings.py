@@ -1,0 +1,255 @@
+"""Turns the nodes' reports into findings: what is wrong, where, and how to fix it. Pure.
+
+Called by `diagnosis` with the cluster's facts from before and after the reports, so that changes
+made meanwhile are not reported as faults. `reachability` evaluates the probes of all nodes
+together, and `diagnostics.port_findings` those of published ports.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from swarmlet.api import networks, pb
+from swarmlet.control.diagnostics.network_state import Facts, NetworkIP, few
+from swarmlet.control.diagnostics.port_findings import port_findings, without_consequences
+from swarmlet.control.diagnostics.reachability import CUT, path_findings
+
+CLOCK_SECONDS_MAX = 2.0
+FINDINGS_MAX = 1_000
+KIND_LENGTH_MAX, TEXT_LENGTH_MAX = 64, 1_000
+LOST_INTERFACE = "attachment"
+_WHOLE_POOL_PREFIX = 8
+"""A route as wide as this, as VPNs have them, does not say which addresses are in use."""
+_TASKS_PREFIX = "tasks."
+_PUT_RIGHT = "it was repaired; if it comes back, find out what else on that node changes the swarm's networks"
+
+
+def find_faults(
+    before: Facts, after: Facts, network_ids: Iterable[str], reports: Sequence[pb.NodeNetworkReport]
+) -> list[pb.NetworkFinding]:
+    """Problems first, then by node and network; as much as people can read, whatever nodes report.
+
+    Leaves out nodes that were removed meanwhile.
+    """
+    of_nodes = [of for of in reports if of.node_id in after.nodes]
+    wanted = frozenset(network_ids)
+    found = list(path_findings(before, after, of_nodes))
+    of_ports = port_findings(before.published, after.published, reports)
+    found += without_consequences(of_ports) if any(f.kind in CUT for f in found) else of_ports
+    for of in of_nodes:
+        if not of.HasField("report"):
+            found.append(_without_report(after, of))
+            continue
+        found += _of_node(of)
+        found += _clock(of)
+        found += _kernel(after, of)
+        if not of.report.without_overlays:
+            found += _unattached(before, after, wanted, of)
+        found += _names(before, after, of)
+        found += _without_encryption(after, wanted, of)
+        found += _overlaps(after, wanted, after.nodes[of.node_id])
+    found.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
+    for finding in found[:FINDINGS_MAX]:
+        finding.kind, finding.text = finding.kind[:KIND_LENGTH_MAX], finding.text[:TEXT_LENGTH_MAX]
+    return found[:FINDINGS_MAX]
+
+
+def _without_report(facts: Facts, of: pb.NodeNetworkReport) -> pb.NetworkFinding:
+    node = facts.nodes[of.node_id]
+    if node.status.state == pb.NODE_STATE_DOWN:
+        return pb.NetworkFinding(
+            kind="down",
+            node_id=of.node_id,
+            text="the node is Down: no manager hears from it",
+            advice=f"check that its host ({node.status.addr}) and its daemon run and reach the managers",
+        )
+    return pb.NetworkFinding(
+        kind="no-report",
+        node_id=of.node_id,
+        text=f"the node's daemon could not be queried: {of.error}",
+        advice="see the daemon's log there, and run the diagnosis again",
+    )
+
+
+def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    report = of.report
+    if report.without_overlays:
+        yield pb.NetworkFinding(
+            severity=pb.FINDING_SEVERITY_NOTE,
+            kind="no-overlays",
+            node_id=of.node_id,
+            text=f"no overlay networks on this node: {report.without_overlays}",
+            advice="tasks that need one run on other nodes",
+        )
+    for error in report.errors:
+        yield pb.NetworkFinding(
+            kind="refused",
+            node_id=of.node_id,
+            text=error,
+            advice="the node retries every few seconds; see its daemon's log for details",
+        )
+    if report.probes_left_out:
+        yield pb.NetworkFinding(
+            severity=pb.FINDING_SEVERITY_NOTE,
+            kind="sampled",
+            node_id=of.node_id,
+            text=f"{report.probes_left_out} more pairs of containers were not tested: too many",
+            advice="name a single network to test more of its pairs",
+        )
+
+
+def _without_encryption(
+    facts: Facts, network_ids: frozenset[str], of: pb.NodeNetworkReport
+) -> Iterator[pb.NetworkFinding]:
+    reason = facts.nodes[of.node_id].description.engine.without_encryption
+    encrypted = (n for n in facts.networks.values() if n.id in network_ids and networks.is_encrypted(n))
+    if reason and not of.report.without_overlays and any(encrypted):
+        yield pb.NetworkFinding(
+            severity=pb.FINDING_SEVERITY_NOTE,
+            kind="no-encryption",
+            node_id=of.node_id,
+            text=reason,
+            advice="tasks on encrypted networks run on other nodes",
+        )
+
+
+def _overlaps(facts: Facts, network_ids: frozenset[str], node: pb.Node) -> Iterator[pb.NetworkFinding]:
+    of_host = sorted(each for each in networks.host_subnets([node]) if each.prefixlen > _WHOLE_POOL_PREFIX)
+    for network in facts.networks.values():
+        if network.id not in network_ids or networks.is_node_local(network):
+            continue
+        for subnet in networks.subnets_of(network):
+            if shared := [str(each) for each in of_host if networks.overlap(subnet, each)]:
+                yield pb.NetworkFinding(
+                    kind="overlap",
+                    node_id=node.id,
+                    network_id=network.id,
+                    text=f"the subnet {subnet} overlaps {few(shared)}, which the host or its engine uses: "
+                    "tasks cannot reach those addresses, or cannot start here",
+                    advice="create the network again: the swarm then chooses another subnet, or use --subnet",
+                )
+
+
+def _clock(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    # The node began after it was asked, and ended before its answer arrived. So these differences are the
+    # upper and the lower limit of its clock's error.
+    most = _seconds_between(of.asked, of.report.began)
+    least = _seconds_between(of.answered, of.report.ended)
+    if most < -CLOCK_SECONDS_MAX:
+        wrong = f"{-most:.0f} s behind"
+    elif least > CLOCK_SECONDS_MAX:
+        wrong = f"{least:.0f} s ahead of"
+    else:
+        return
+    yield pb.NetworkFinding(
+        kind="clock",
+        node_id=of.node_id,
+        text=f"the node's clock is at least {wrong} the leader's",
+        advice="synchronize both with NTP: a node whose clock is wrong refuses valid certificates",
+    )
+
+
+def _kernel(facts: Facts, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    said: dict[tuple[NetworkIP, str], list[str]] = defaultdict(list)
+    for fault in of.report.faults:
+        said[NetworkIP(fault.network_id, fault.address), fault.kind].append(fault.text)
+    for (address, kind), texts in said.items():
+        resident = facts.residents.get(address)
+        where = f"in {resident.name if resident else address.ip}: " if address.ip else ""
+        if kind == LOST_INTERFACE and (resident is None or not resident.is_running):
+            # The interface was removed with its task.
+            continue
+        yield pb.NetworkFinding(
+            kind=kind,
+            node_id=of.node_id,
+            network_id=address.network_id,
+            text=f"{where}{few(texts)}",
+            advice=_PUT_RIGHT,
+        )
+
+
+def _unattached(
+    before: Facts, after: Facts, network_ids: frozenset[str], of: pb.NodeNetworkReport
+) -> Iterator[pb.NetworkFinding]:
+    """Running tasks whose address on a network is not known to the node."""
+    known = {NetworkIP(each.network_id, address) for each in of.report.networks for address in each.addresses}
+    lost = {(f.network_id, f.address) for f in of.report.faults if f.kind == LOST_INTERFACE}
+    missing: dict[str, list[NetworkIP]] = defaultdict(list)
+    for address in after.by_node.get(of.node_id, ()):
+        resident = after.residents[address]
+        has_been = before.residents.get(address) == resident and resident.is_running
+        # The node's own address belongs to no task, and follows from what managers send it. Nodes only report
+        # IPv4 addresses, which all tasks have.
+        if has_been and resident.service_id and ":" not in address.ip:
+            missing[address.network_id].append(address)
+    for network_id, addresses in missing.items():
+        gone = [a for a in addresses if a not in known and tuple(a) not in lost]
+        if network_id in network_ids and gone:
+            tasks = few([after.residents[address].name for address in gone])
+            service = after.residents[gone[0]].service_name
+            command = f'"swarmlet service update --force {service}"' if service else "a new task"
+            yield pb.NetworkFinding(
+                kind="unattached",
+                node_id=of.node_id,
+                network_id=network_id,
+                text=f"not attached to the network: {tasks}",
+                advice=f"only a new container gets a new interface: {command} makes one",
+            )
+
+
+def _names(before: Facts, after: Facts, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    unanswered: dict[tuple[str, str, str], list[str]] = defaultdict(list)
+    for probe in of.report.names:
+        address = NetworkIP(probe.network_id, probe.from_address)
+        resident = after.residents.get(address)
+        if resident is None or before.residents.get(address) != resident:
+            continue
+        if probe.service_id not in before.services or probe.service_id not in after.services:
+            continue
+        if probe.error:
+            unanswered[probe.network_id, resident.name, probe.error].append(probe.name)
+            continue
+        name = probe.name.lower().removeprefix(_TASKS_PREFIX)
+        stale = set(probe.addresses).difference(*(facts.by_name.get(name, ()) for facts in (before, after)))
+        if stale:
+            yield pb.NetworkFinding(
+                kind="stale-name",
+                node_id=of.node_id,
+                network_id=probe.network_id,
+                text=f"in {resident.name} the name {probe.name} resolves to {few(sorted(stale))}, "
+                "which belongs to no container of that name",
+                advice="if this persists, restart the node's daemon: its tasks keep running",
+            )
+        elif not probe.addresses and _is_served(before, probe) and _is_served(after, probe):
+            yield pb.NetworkFinding(
+                kind="unknown-name",
+                node_id=of.node_id,
+                network_id=probe.network_id,
+                text=f"in {resident.name} the name {probe.name} does not resolve",
+                advice="if this persists, restart the node's daemon: its tasks keep running",
+            )
+    for (network_id, task, error), names in unanswered.items():
+        yield pb.NetworkFinding(
+            kind="no-names",
+            node_id=of.node_id,
+            network_id=network_id,
+            text=f"in {task} DNS does not answer for {few(names)}: {error}",
+            advice="check that the node's daemon runs, and that nothing in the container uses or blocks "
+            "port 53",
+        )
+
+
+def _is_served(facts: Facts, probe: pb.NameProbe) -> bool:
+    service = facts.services.get(probe.service_id)
+    if service is None:
+        return False
+    if service.virtual_ips and not probe.name.lower().startswith(_TASKS_PREFIX):
+        return True
+    return (probe.service_id, probe.network_id) in facts.served
+
+
+def _seconds_between(start: Timestamp, end: Timestamp) -> float:
+    return (end.seconds - start.seconds) + (end.nanos - start.nanos) / 1e9

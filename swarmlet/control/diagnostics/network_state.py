@@ -1,0 +1,171 @@
+"""The cluster's state of its networks, as far as a diagnosis compares it with reports. Pure values."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+from swarmlet.api import pb, taskstate
+from swarmlet.api.port_targets import routed_ports
+from swarmlet.control.base import in_turns
+from swarmlet.store.tables import Tables
+
+NAMED_MAX = 3
+"""How many of a long list are named."""
+
+
+class NetworkIP(NamedTuple):
+    """The address of a task or container on a network."""
+
+    network_id: str
+    ip: str
+    """The address without a prefix length."""
+
+
+@dataclass(frozen=True)
+class Resident:
+    """The task, container or ingress of a node that has an address."""
+
+    name: str
+    """The task's name, the container's, or "the ingress of NODE"."""
+    node_id: str
+    service_id: str = ""
+    service_name: str = ""
+    is_running: bool = True
+    """Whether it runs and is to keep running."""
+    names: frozenset[str] = frozenset()
+    """The DNS names of a container without a task, in lower case."""
+
+
+@dataclass(frozen=True)
+class NamedService:
+    name: str
+    aliases: frozenset[str]
+    virtual_ips: frozenset[str]
+
+
+@dataclass(frozen=True)
+class Published:
+    """The published ports of a service with a task that takes connections."""
+
+    name: str
+    ports: Sequence[pb.PortConfig]
+    """The ports that every node publishes."""
+
+
+@dataclass(frozen=True)
+class Facts:
+    nodes: Mapping[str, pb.Node] = field(default_factory=dict)
+    networks: Mapping[str, pb.Network] = field(default_factory=dict)
+    residents: Mapping[NetworkIP, Resident] = field(default_factory=dict)
+    """Only those that have not ended."""
+    services: Mapping[str, NamedService] = field(default_factory=dict)
+    published: Mapping[str, Published] = field(default_factory=dict)
+    """By service; empty if the diagnosis is not about ports, which some nodes report all the same."""
+
+    @cached_property
+    def by_node(self) -> Mapping[str, Sequence[NetworkIP]]:
+        """The addresses of each node's residents."""
+        found: dict[str, list[NetworkIP]] = defaultdict(list)
+        for address, resident in self.residents.items():
+            found[resident.node_id].append(address)
+        return found
+
+    @cached_property
+    def by_name(self) -> Mapping[str, frozenset[str]]:
+        """The addresses of services' names and aliases, and of containers' own names, on any network.
+
+        Names are in lower case; a service's name also has the addresses of its tasks.
+        """
+        found: dict[str, set[str]] = defaultdict(set)
+        of_service = {i: {s.name.lower(), *s.aliases} for i, s in self.services.items()}
+        for service_id, service in self.services.items():
+            for name in of_service[service_id]:
+                found[name] |= service.virtual_ips
+        for address, resident in self.residents.items():
+            for name in of_service.get(resident.service_id, resident.names):
+                found[name].add(address.ip)
+        return {name: frozenset(addresses) for name, addresses in found.items()}
+
+    @cached_property
+    def served(self) -> Set[tuple[str, str]]:
+        """Pairs of service and network with a running task."""
+        return {(r.service_id, address.network_id) for address, r in self.residents.items() if r.is_running}
+
+    def hostname(self, node_id: str) -> str:
+        node = self.nodes.get(node_id)
+        return node.description.hostname or node_id if node is not None else node_id
+
+    def address(self, node_id: str) -> str:
+        node = self.nodes.get(node_id)
+        return node.status.addr if node is not None else ""
+
+
+async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str = "") -> Facts:
+    """The facts of these networks, and always of the ingress network, which connects all nodes.
+
+    With the ports of one service, or without `service_id` of all if the ingress network is among these or
+    does not exist.
+    """
+    ingress = [network.id for network in view.networks.find("ingress", True)]
+    wanted = list(dict.fromkeys((*network_ids, *ingress)))
+    found = [network for network in (view.networks.get(i) for i in wanted) if network is not None]
+    residents: dict[NetworkIP, Resident] = {}
+    services: dict[str, NamedService] = {}
+    for node in view.nodes:
+        for address in node.ingress.addresses:
+            hostname = node.description.hostname or node.id
+            resident = Resident(f"the ingress of {hostname}", node.id)
+            residents[NetworkIP(node.ingress.network.id, _plain(address))] = resident
+        for guest in node.description.guests:
+            names = frozenset(name.lower() for name in (guest.name, *guest.aliases))
+            name = f"container {guest.name or guest.container_id[:12]}"
+            for address in filter(None, (guest.address, guest.address6)):
+                residents[NetworkIP(guest.network_id, _plain(address))] = Resident(name, node.id, names=names)
+    for network in found:
+        async for task in in_turns(view.tasks.find("network", network.id)):
+            is_running = taskstate.is_running(task)
+            resident = Resident(task.name, task.node_id, task.service_id, task.service_name, is_running)
+            for attachment in task.networks_attachments:
+                for address in attachment.addresses:
+                    residents[NetworkIP(attachment.network.id, _plain(address))] = resident
+            service = view.services.get(task.service_id)
+            if service is not None and service.id not in services:
+                services[service.id] = _named(service)
+    is_of_ports = service_id or not ingress or ingress[0] in network_ids
+    published = read_published(view, service_id) if is_of_ports else {}
+    nodes = {node.id: node for node in view.nodes}
+    return Facts(nodes, {n.id: n for n in found}, residents, services, published)
+
+
+def read_published(view: Tables, service_id: str = "") -> Mapping[str, Published]:
+    """The published ports of all services, or of one."""
+    one = view.services.get(service_id)
+    services = view.services if not service_id else [one] if one is not None else []
+    return {
+        service.id: Published(service.spec.name, routed_ports(service.endpoint.ports))
+        for service in services
+        if service.endpoint.ports and any(map(taskstate.is_running, view.tasks.find("service", service.id)))
+    }
+
+
+def _named(service: pb.Service) -> NamedService:
+    attachments = service.spec.task_template.networks
+    return NamedService(
+        service.spec.name,
+        frozenset(alias.lower() for attachment in attachments for alias in attachment.aliases),
+        frozenset(_plain(ip.addr) for ip in service.endpoint.virtual_ips),
+    )
+
+
+def _plain(address: str) -> str:
+    return address.partition("/")[0]
+
+
+def few(names: Sequence[str], count: int = NAMED_MAX) -> str:
+    """The first few of the names, and how many more there are."""
+    more = len(names) - count
+    return ", ".join(names[:count]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,280 @@
+"""Evaluates the probes of all nodes together: which paths are cut, and where packets are too large. Pure.
+
+A path on which nothing passes has another cause than a single container that does not answer; the
+reports of both nodes tell the two apart.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from swarmlet.api import networks, pb
+from swarmlet.control.diagnostics.network_state import Facts, NetworkIP, few
+
+
+class Carrier(NamedTuple):
+    """The protocol that carries overlay packets between nodes."""
+
+    kind: str
+    name: str
+    let_pass: str
+    overhead_bytes: int
+
+
+CUT = frozenset({"esp-dropped", "tcp-dropped", "udp-dropped", "unreachable"})
+"""The kinds of findings of a path that is cut."""
+_ENCRYPTED = Carrier("esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True))
+
+MTU_MIN = 576
+"""The packet size that every IPv4 path carries."""
+
+
+@dataclass
+class _Path:
+    """The path between two nodes, in both directions; or within one node."""
+
+    probes: list[tuple[str, pb.NetworkProbe]] = field(default_factory=list)
+    """Each with the node that it was sent from."""
+    asked_directly: list[bool] = field(default_factory=list)
+
+    @property
+    def is_dead(self) -> bool:
+        return bool(self.probes) and not any(probe.answered for _, probe in self.probes)
+
+
+_Pair = tuple[str, str]
+
+
+def path_findings(
+    before: Facts, after: Facts, reports: Sequence[pb.NodeNetworkReport]
+) -> Iterator[pb.NetworkFinding]:
+    told = {of.node_id: of.report for of in reports if of.HasField("report")}
+    unreachable: set[_Pair] = set()
+    carriers: dict[Carrier, set[str]] = defaultdict(set)
+    for network in after.networks.values():
+        carriers[_carrier(network)].add(network.id)
+    for carrier, carried in sorted(carriers.items(), key=lambda item: item[0].overhead_bytes):
+        paths = _paths(before, after, told, carried)
+        between = {pair: path for pair, path in paths.items() if pair[0] != pair[1]}
+        dead = {pair: path for pair, path in between.items() if path.is_dead}
+        # Nodes without a report have a finding of their own: that they are not reached adds nothing.
+        certain = {pair: path for pair, path in dead.items() if set(pair) <= told.keys()}
+        dropped = {p for p, path in certain.items() if any(path.asked_directly) or not path.asked_directly}
+        yield from _dropped(after, carrier, dropped, between)
+        unreachable |= certain.keys() - dropped
+        alive = {pair: path for pair, path in paths.items() if pair not in dead}
+        yield from _silent(after, alive)
+        yield from _without_tcp(after, told, alive)
+        yield from _too_large(after, carrier, told, alive)
+    yield from _unreachable(after, unreachable)
+
+
+def _carrier(network: pb.Network) -> Carrier:
+    if networks.is_encrypted(network):
+        return _ENCRYPTED
+    port = networks.vxlan_port(network)
+    return Carrier("udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD)
+
+
+def _paths(
+    before: Facts, after: Facts, told: dict[str, pb.NetworkReport], network_ids: set[str]
+) -> dict[_Pair, _Path]:
+    paths: dict[_Pair, _Path] = defaultdict(_Path)
+    for node_id, report in told.items():
+        for probe in report.probes:
+            if probe.network_id not in network_ids:
+                continue
+            target = after.residents.get(NetworkIP(probe.network_id, probe.to_address))
+            if target is None or target.node_id not in after.nodes or not _stood(before, after, probe):
+                continue
+            paths[_pair(node_id, target.node_id)].probes.append((node_id, probe))
+        for other in report.nodes:
+            if other.node_id in after.nodes:
+                paths[_pair(node_id, other.node_id)].asked_directly.append(other.answered)
+    return paths
+
+
+def _stood(before: Facts, after: Facts, probe: pb.NetworkProbe) -> bool:
+    """Whether both ends ran before and after the probes."""
+    ends = (NetworkIP(probe.network_id, probe.from_address), NetworkIP(probe.network_id, probe.to_address))
+    return all(
+        (resident := after.residents.get(end)) is not None
+        and resident.is_running
+        and before.residents.get(end) == resident
+        for end in ends
+    )
+
+
+def _pair(one: str, other: str) -> _Pair:
+    return (one, other) if one <= other else (other, one)
+
+
+def _dropped(
+    facts: Facts, carrier: Carrier, pairs: set[_Pair], between: dict[_Pair, _Path]
+) -> Iterator[pb.NetworkFinding]:
+    tried: dict[str, set[str]] = defaultdict(set)
+    for one, other in (pair for pair, path in between.items() if path.probes):
+        tried[one].add(other)
+        tried[other].add(one)
+    cut: dict[str, set[str]] = defaultdict(set)
+    for one, other in pairs:
+        cut[one].add(other)
+        cut[other].add(one)
+    # A node that reaches none of several others is the likely cause, unless this is true of all nodes.
+    alone = [node for node in cut if len(cut[node]) > 1 and cut[node] == tried[node]]
+    if len(alone) == len(tried) > 2:
+        everywhere = [_where(facts, node) for node in sorted(alone, key=facts.hostname)]
+        yield _drop(carrier, "", f"between all nodes ({few(everywhere)})")
+        return
+    rest = set(pairs)
+    for node in sorted(alone, key=facts.hostname):
+        others = [_where(facts, other) for other in sorted(cut[node], key=facts.hostname)]
+        if any(_pair(node, other) in rest for other in cut[node]):
+            yield _drop(
+                carrier, node, f"between {_where(facts, node)} and every other node tried ({few(others)})"
+            )
+        rest -= {_pair(node, other) for other in cut[node]}
+    for one, other in sorted(rest):
+        yield _drop(carrier, one, f"between {_where(facts, one)} and {_where(facts, other)}")
+
+
+def _drop(carrier: Carrier, node_id: str, where: str) -> pb.NetworkFinding:
+    return pb.NetworkFinding(
+        kind=carrier.kind,
+        node_id=node_id,
+        text=f"{carrier.name} is dropped {where}: they reach each other, their containers do not",
+        advice=f"allow {carrier.let_pass} in both directions in the firewalls of and between these hosts",
+    )
+
+
+def _unreachable(facts: Facts, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFinding]:
+    for one, other in sorted(pairs):
+        yield pb.NetworkFinding(
+            kind="unreachable",
+            node_id=one,
+            text=f"{_where(facts, one)} and {_where(facts, other)} do not reach each other at all",
+            advice="check the links, routes and firewalls between these hosts, and that the nodes still have "
+            "these addresses",
+        )
+
+
+def _silent(facts: Facts, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
+    """Containers that do not answer while others of their nodes do."""
+    asked: dict[NetworkIP, list[tuple[str, pb.NetworkProbe]]] = defaultdict(list)
+    for path in paths.values():
+        for node_id, probe in path.probes:
+            asked[NetworkIP(probe.network_id, probe.to_address)].append((node_id, probe))
+    mute = {address for address, probes in asked.items() if not any(probe.answered for _, probe in probes)}
+    for address, probes in asked.items():
+        failed = [
+            (node_id, probe)
+            for node_id, probe in probes
+            # A container that answers nobody does not receive answers either.
+            if not probe.answered
+            and (address in mute or NetworkIP(address.network_id, probe.from_address) not in mute)
+        ]
+        if not failed:
+            continue
+        target = facts.residents[address]
+        where = f"{target.name} ({address.ip}) on {facts.hostname(target.node_id)}"
+        errors = few(sorted({probe.error for _, probe in failed if probe.error}))
+        why = f" ({errors})" if errors else ""
+        if address in mute:
+            askers = few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
+            node_id, text = target.node_id, f"{where} does not answer at all; tried from {askers}{why}"
+        else:
+            senders = ((node_id, NetworkIP(address.network_id, p.from_address)) for node_id, p in failed)
+            sources = {f"{facts.residents[ip].name} on {facts.hostname(n)}" for n, ip in senders}
+            node_id, text = failed[0][0], f"{few(sorted(sources))} does not reach {where}; others do{why}"
+        yield pb.NetworkFinding(
+            kind="no-answer",
+            node_id=node_id,
+            network_id=address.network_id,
+            text=text,
+            advice="look for rules that drop packets in the containers' own namespaces, and for other VXLAN "
+            "devices with the network's VNI; if the cause is in the container, a new task helps",
+        )
+
+
+def _without_tcp(
+    facts: Facts, told: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
+) -> Iterator[pb.NetworkFinding]:
+    """Paths between nodes that carry echo requests, but no TCP at all."""
+    tried = {
+        pair: [probe for _, probe in path.probes if probe.HasField("tcp_answered")]
+        for pair, path in paths.items()
+    }
+    # A container that does not answer on its own node has a firewall of its own.
+    local = (probe for (one, other), probes in tried.items() if one == other for probe in probes)
+    filtered = {probe.to_address for probe in local if not probe.tcp_answered}
+    results = {
+        pair: [p.tcp_answered for p in probes if filtered.isdisjoint((p.from_address, p.to_address))]
+        for pair, probes in tried.items()
+        if pair[0] != pair[1]
+    }
+    cut = sorted(pair for pair, answered in results.items() if answered and not any(answered))
+    if not cut:
+        return
+    working = {node for pair, answered in results.items() if any(answered) for node in pair}
+    concerned = {node for pair in cut for node in pair}
+    suspects = sorted(concerned - working or concerned, key=facts.hostname)
+    interface = told.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
+    between = few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
+    yield pb.NetworkFinding(
+        kind="tcp-dropped",
+        node_id=suspects[0] if len(suspects) == 1 else "",
+        text=f"containers answer echo requests, but no TCP connection opens, between {between}",
+        advice="some network cards, such as VMware's vmxnet3, damage packets inside VXLAN with checksum "
+        f'offload: try "ethtool -K {interface} tx-checksum-ip-generic off" on '
+        f"{few([facts.hostname(node) for node in suspects])}; else look for a firewall that inspects VXLAN",
+    )
+
+
+def _too_large(
+    facts: Facts, carrier: Carrier, told: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
+) -> Iterator[pb.NetworkFinding]:
+    blamed: dict[str, list[tuple[_Pair, pb.NetworkProbe]]] = defaultdict(list)
+    for pair, path in paths.items():
+        cut = [probe for _, probe in path.probes if probe.bytes_answered < probe.bytes_tried]
+        if cut:
+            # Only some probes have searched for the largest size that passes.
+            best = max(cut, key=lambda probe: probe.bytes_answered)
+            blamed[_narrower(told, pair)].append((pair, best))
+    for node_id, cases in sorted(blamed.items()):
+        known = [case for case in cases if case[1].bytes_answered >= MTU_MIN]
+        pair, probe = min(known or cases, key=lambda case: case[1].bytes_answered)
+        needed = probe.bytes_tried + carrier.overhead_bytes
+        if node_id:
+            others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
+            where = f"between {_where(facts, node_id)} and {few([_where(facts, other) for other in others])}"
+            mtu = told[node_id].underlay_mtu
+            advice = f"its interface has MTU {mtu}, but needs {needed}"
+        else:
+            where = " and ".join(
+                f"{_where(facts, one)}, {_where(facts, other)}" for (one, other), _ in cases[:1]
+            )
+            where = f"between {where}" + (f" and {len(cases) - 1} more pairs" if len(cases) > 1 else "")
+            advice = f"a link on the way has an MTU below {needed}"
+        option = f"{networks.MTU_OPTION}={probe.bytes_answered + carrier.overhead_bytes}"
+        yield pb.NetworkFinding(
+            kind="mtu",
+            node_id=node_id or pair[0],
+            text=f"packets of {probe.bytes_tried} bytes are lost {where}, those of "
+            f"{probe.bytes_answered} bytes pass: the path's MTU is too small",
+            advice=advice + (f"; or make networks with --opt {option}" if known else ""),
+        )
+
+
+def _narrower(told: dict[str, pb.NetworkReport], pair: _Pair) -> str:
+    """The node whose own interface has the smaller MTU; "" if they are equal."""
+    known = {node: told[node].underlay_mtu for node in pair if node in told and told[node].underlay_mtu}
+    if len(set(known.values())) < 2:
+        return ""
+    return min(known, key=lambda node: known[node])
+
+
+def _where(facts: Facts, node_id: str) -> str:
+    return f"{facts.hostname(node_id)} ({facts.address(node_id)})"

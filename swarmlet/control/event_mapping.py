@@ -1,0 +1,187 @@
+"""Translates changes of the cluster into Docker's events: types, actions and attributes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from swarmlet.api import pb, taskstate
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.tasktemplates import container_name
+from swarmlet.api.volumes import volume_names
+from swarmlet.control.filters import Wanted, has_labels, has_prefix
+from swarmlet.store.tables import StoredObject, kind_of
+from swarmlet.store.watch import Change
+
+ACTIONS = {
+    pb.CHANGE_KIND_CREATE: "create",
+    pb.CHANGE_KIND_UPDATE: "update",
+    pb.CHANGE_KIND_DELETE: "remove",
+}
+CONTAINER = "container"
+VOLUME = "volume"
+SCOPE = "swarm"
+# Docker has the last two too; a swarm reports no events of them.
+_BY_NAME = ("node", "service", "network", "secret", "config", CONTAINER, VOLUME, "plugin", "daemon")
+FILTERS = frozenset({"type", "event", "scope", "label", "image", *_BY_NAME})
+_LABEL = "com.docker.swarm."
+
+
+def is_event(change: Change) -> bool:
+    """Whether users see the change: not if the cluster only updates its own records."""
+    new, old = change.new, change.old
+    if isinstance(change.current, pb.Cluster):
+        return False
+    if isinstance(change.current, pb.Task):
+        return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
+    if isinstance(change.current, pb.VolumeClaim) and new is None and change.current.spec.released:
+        return False
+    return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec
+
+
+def without_data(change: Change) -> Change:
+    """The change without the data of secrets and configs, which must not stay in memory."""
+    if not isinstance(change.current, (pb.Secret, pb.Config)):
+        return change
+    return replace(change, old=_nameplate(change.old), new=_nameplate(change.new))
+
+
+def _nameplate(value: StoredObject | None) -> StoredObject | None:
+    if not isinstance(value, (pb.Secret, pb.Config)):
+        return None
+    plate = type(value)(id=value.id)
+    plate.spec.name = value.spec.name
+    return plate
+
+
+def events_of(change: Change) -> Iterator[pb.Event]:
+    """The change's events, in order; a report of a task may stand for several."""
+    value = change.current
+    if isinstance(value, pb.VolumeClaim):
+        is_released = change.new is None or value.spec.released
+        event = _event(change, VOLUME, "release" if is_released else "claim", value.spec.name)
+        event.attributes.update(name=value.spec.name, node=value.spec.hostname)
+        yield event
+        return
+    if isinstance(value, pb.Task):
+        for name in volume_names(value) if _leaves_volumes(change) else ():
+            event = _event(change, VOLUME, "abandon", name)
+            event.attributes.update(name=name, node=value.left_volumes_on)
+            event.attributes[f"{_LABEL}service.name"] = value.service_name
+            yield event
+        for action in _container_actions(change.old, change.new):
+            status = value.status
+            event = _event(change, CONTAINER, action, status.container_status.container_id or value.id)
+            event.attributes.update(_task_attributes(value))
+            if action == "die":
+                if status.HasField("container_status"):
+                    event.attributes["exitCode"] = str(status.container_status.exit_code)
+                if status.err not in ("", taskstate.MISPLACED):
+                    event.attributes["error"] = status.err
+            yield event
+        return
+    event = _event(change, kind_of(value), ACTIONS[change.kind], value.id)
+    event.attributes["name"] = _name(value)
+    if change.old is not None and change.new is not None:
+        for name, (before, after) in _difference(change.old, change.new).items():
+            if before:
+                event.attributes[f"{name}.old"] = before
+            event.attributes[f"{name}.new"] = after
+    yield event
+
+
+def is_wanted(event: pb.Event, wanted: Wanted) -> bool:
+    """Whether an event fits the filters; a container also by its service and node."""
+    attributes = event.attributes
+    exact = {"type": event.type, "event": event.action, "scope": SCOPE}
+    if any(key in wanted and value not in wanted[key] for key, value in exact.items()):
+        return False
+    if "image" in wanted and not has_prefix(attributes.get("image", ""), wanted["image"]):
+        return False
+    if not has_labels(attributes, wanted.get("label", ())):
+        return False
+    return all(_is_of(event, key, wanted[key]) for key in _BY_NAME if key in wanted)
+
+
+def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:
+    if event.type == kind:
+        known = [event.actor_id, event.attributes["name"]]
+    else:
+        known = [event.attributes.get(f"{_LABEL}{kind}.{part}", "") for part in ("id", "name")]
+    return any(has_prefix(text, references) for text in known if text)
+
+
+def _event(change: Change, kind: str, action: str, actor_id: str) -> pb.Event:
+    return pb.Event(type=kind, action=action, actor_id=actor_id, time=change.time, index=change.index)
+
+
+def _leaves_volumes(change: Change) -> bool:
+    """Whether a task has just been assigned to another node than the one with its sticky volumes."""
+    new = change.new
+    return isinstance(new, pb.Task) and bool(new.left_volumes_on) and change.differs(lambda t: t.node_id)
+
+
+def _container_actions(old: StoredObject | None, new: StoredObject | None) -> Iterator[str]:
+    """What happened to a task's container between two reports."""
+    if not isinstance(new, pb.Task):
+        if isinstance(old, pb.Task) and old.status.HasField("container_status"):
+            yield "destroy"
+        return
+    before = old.status.state if isinstance(old, pb.Task) else pb.TASK_STATE_NEW
+    after = new.status.state
+    had_container = isinstance(old, pb.Task) and old.status.HasField("container_status")
+    if new.status.HasField("container_status") and not had_container:
+        yield "create"
+    has_run = new.HasField("running_since") or after == pb.TASK_STATE_COMPLETE
+    if before < pb.TASK_STATE_RUNNING <= after and has_run:
+        yield "start"
+    if taskstate.is_terminal(after) and not taskstate.is_terminal(before):
+        yield "die"
+
+
+def _task_attributes(task: pb.Task) -> Mapping[str, str]:
+    return {
+        **task.spec.container_spec.labels,
+        "name": container_name(task),
+        "image": task.spec.container_spec.image,
+        f"{_LABEL}node.id": task.node_id,
+        f"{_LABEL}service.id": task.service_id,
+        f"{_LABEL}service.name": task.service_name,
+        f"{_LABEL}task.id": task.id,
+        f"{_LABEL}task.name": container_name(task),
+    }
+
+
+def _name(value: pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config | pb.Cluster) -> str:
+    if isinstance(value, pb.Node):
+        return value.spec.name or value.description.hostname
+    return value.spec.name
+
+
+def _difference(old: StoredObject, new: StoredObject) -> dict[str, tuple[str, str]]:
+    """What changed, by Docker's names, with the values before and after."""
+    before, after = _facts(old), _facts(new)
+    return {name: (before.get(name, ""), word) for name, word in after.items() if before.get(name) != word}
+
+
+def _facts(value: StoredObject) -> dict[str, str]:
+    match value:
+        case pb.Service():
+            facts = {"image": value.spec.task_template.container_spec.image}
+            if value.spec.mode.HasField("replicated"):
+                facts["replicas"] = str(value.spec.mode.replicated.replicas)
+            if value.update_status.state:
+                facts["updatestate"] = word_of(pb.UpdateState, value.update_status.state)
+            return facts
+        case pb.Node():
+            facts = {
+                "availability": word_of(pb.NodeAvailability, value.spec.availability),
+                "role": word_of(pb.NodeRole, value.spec.role),
+                "state": word_of(pb.NodeState, value.status.state),
+            }
+            if value.HasField("manager_status"):
+                facts["leader"] = str(value.manager_status.leader).lower()
+                facts["reachability"] = word_of(pb.Reachability, value.manager_status.reachability)
+            return facts
+        case _:
+            return {}

@@ -1,0 +1,103 @@
+"""What the two front ends of the cluster share: the API for Docker's clients, and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from datetime import UTC, datetime
+from typing import Any, Final, Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
+from swarmlet.api.logposition import LogPosition
+from swarmlet.control.forwarding import DEADLINE_SECONDS
+from swarmlet.control.interface import CallOptions, ControlInterface, Unary
+from swarmlet.registry.pinning import pin, warnings_of
+from swarmlet.registry.reference import ImageReference
+
+LEADERLESS_SECONDS_MAX: Final = 30.0
+"""How long a reader waits for a new leader."""
+_PAUSE_SECONDS: Final = 0.5
+_ATTEMPT_SECONDS_MAX: Final = 1.5 * DEADLINE_SECONDS
+"""Calls that no leader answers have failed by then."""
+
+
+class Node(Protocol):
+    """The daemon that a front end belongs to."""
+
+    @property
+    def hostname(self) -> str: ...
+
+    def info(self) -> pb.SwarmInfoResponse:
+        """The node's own role in a swarm, known without a request to others."""
+
+    def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
+        """Like `Daemon.control`."""
+
+
+async def ask(control: ControlInterface, name: str, **fields: Any) -> Any:
+    """The response to the operation of that name, for callers that treat several kinds of objects alike."""
+    operation: Unary[Any, Any] = getattr(ControlInterface, name)
+    return await operation.of(control)(operation.request(**fields))
+
+
+async def followed_logs(
+    control: Callable[[], ControlInterface], asked: pb.ServiceLogsRequest
+) -> AsyncIterator[pb.ServiceLogsResponse]:
+    """Yields each line once, even if the leader that collects them is lost meanwhile."""
+    clock = asyncio.get_running_loop()
+    position, led_at = LogPosition(asked.options, datetime.now(UTC)), clock.time()
+    request = pb.ServiceLogsRequest()
+    request.CopyFrom(asked)
+    while True:
+        asked_at = clock.time()
+        try:
+            async with aclosing(control().service_logs(request)) as responses:
+                async for response in responses:
+                    led_at = clock.time()
+                    new = position.new_of(response.lines)
+                    yield pb.ServiceLogsResponse(lines=new, warnings=response.warnings)
+            return
+        except Unavailable:
+            if clock.time() - asked_at > _ATTEMPT_SECONDS_MAX:
+                # There was a leader until now, but no new line.
+                led_at = clock.time()
+            elif clock.time() - led_at > LEADERLESS_SECONDS_MAX:
+                raise
+        await asyncio.sleep(_PAUSE_SECONDS)
+        request.options.CopyFrom(position.resumed())
+
+
+async def pin_image(node: Node, task: pb.TaskSpec, current: pb.Service | None = None) -> list[str]:
+    """Pins the task's image to its digest; returns warnings if no digest can be found.
+
+    `current`: the service to be updated; its stored credentials are used if the new image has the same
+    registry. Only for users who may update it.
+    """
+    container = task.container_spec
+    if not container.image or "@" in container.image or not await _is_for_containers(node):
+        return []
+    auth = container.pull_auth
+    if not auth and current is not None:
+        before = current.spec.task_template.container_spec.image
+        auth = node.control().pull_auth(current.id) if _have_same_registry(before, container.image) else b""
+    pinned = await asyncio.to_thread(pin, container.image, auth)
+    pinned.put_into(task)
+    return warnings_of([pinned])
+
+
+async def _is_for_containers(node: Node) -> bool:
+    """Whether any node has an engine. This one may be a manager without tasks."""
+    if node.info().runtime == "docker":
+        return True
+    listed = await node.control().list_nodes(pb.ListNodesRequest())
+    return any(each.description.engine.runtime == "docker" for each in listed.nodes)
+
+
+def _have_same_registry(image: str, other: str) -> bool:
+    """Whether both images are in the same registry; false for invalid names."""
+    try:
+        return ImageReference.parse(image).host == ImageReference.parse(other).host
+    except ValueError:
+        return False

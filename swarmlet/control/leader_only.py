@@ -1,0 +1,49 @@
+"""Requests that only the leader can answer: ended when it stops leading.
+
+Agents then connect to another manager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack
+from typing import Any
+
+from swarmlet.api.errors import NotLeader
+from swarmlet.control.interface import R
+from swarmlet.raft.consensus import Agreement
+from swarmlet.util.task_set import cancel
+
+
+def not_leader(agreement: Agreement) -> NotLeader:
+    """The error, with the address of the manager that leads instead, if one does."""
+    return NotLeader(agreement.leader.address if agreement.leader is not None else "")
+
+
+async def while_leading(agreement: Agreement, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+    """Yields the responses; raises NotLeader once this manager stops leading, even if it leads again."""
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(responses.aclose)
+        deposed = asyncio.ensure_future(_until_deposed(agreement, agreement.term))
+        stack.push_async_callback(cancel, deposed)
+        while True:
+            following: asyncio.Future[R] = asyncio.ensure_future(anext(responses))
+            try:
+                waits: list[asyncio.Future[Any]] = [following, deposed]
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                if deposed.done():
+                    raise not_leader(agreement)
+                try:
+                    response = following.result()
+                except StopAsyncIteration:
+                    return
+            finally:
+                await cancel(following)
+            yield response
+
+
+async def _until_deposed(agreement: Agreement, term: int) -> None:
+    seen = 0
+    while agreement.is_leader and agreement.term == term:
+        seen = await agreement.leadership(seen)

@@ -1,0 +1,142 @@
+"""Explains to users why there is no leader: which managers are missing, since when, and what to do.
+
+Based on what this one manager sees. Used by `forwarding`; `grpc` marks these errors on the wire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable, UnknownOutcome
+
+if TYPE_CHECKING:
+    from swarmlet.raft.consensus import Agreement
+    from swarmlet.store.tables import Tables
+
+CERTAIN_SECONDS = 10.0
+"""After a majority has been unreachable for this long, calls no longer wait for it."""
+STALLED_SECONDS = 5.0
+"""Managers that reach each other elect a leader much sooner, if they can."""
+
+NO_LEADER = (
+    "The swarm does not have a leader. It's possible that too few managers are online. "
+    "Make sure more than half of the managers are online."
+)
+OUTCOME_UNKNOWN = (
+    "No answer from the swarm's leader: whether the change was made is not known. Check before you repeat it."
+)
+
+
+_HERE = "on this manager"
+_NO_STATE = (
+    f"The log {_HERE} is empty, and only a leader can fill it: bring the other managers back, or, if they "
+    'are lost for good, run "swarmlet swarm leave --force" and "swarmlet system restore FILE"'
+)
+
+
+class MajorityLost(Unavailable):
+    """This manager cannot reach enough others to elect a leader; nothing was changed."""
+
+
+class MajorityLostMeanwhile(UnknownOutcome):
+    """The majority was lost during a write, which may have been carried out."""
+
+
+def is_certainly_lost(agreement: Agreement) -> bool:
+    """Whether a majority has been unreachable for so long that waiting for it is pointless."""
+    return lost_seconds(agreement) >= CERTAIN_SECONDS
+
+
+def lost_seconds(agreement: Agreement) -> float:
+    """For how long a majority has been unreachable; 0 if it is not."""
+    if not agreement.members:
+        return 0.0  # A new manager that does not know the members yet.
+    lost = sorted(agreement.unreachable().values(), reverse=True)
+    enough = len(agreement.members) - _quorum(agreement.members) + 1
+    return lost[enough - 1] if agreement.leader is None and len(lost) >= enough else 0.0
+
+
+def no_leader(
+    agreement: Agreement,
+    view: Tables,
+    *,
+    is_uncertain: bool,
+    is_told_elsewhere: bool = False,
+) -> Unavailable | UnknownOutcome:
+    """The error after waiting for a leader in vain.
+
+    `is_uncertain`: a write may have been carried out; `is_told_elsewhere`: the user is on another node than
+    this manager.
+    """
+    members = agreement.members
+    lost = agreement.unreachable()
+    is_majority_lost = len(members) - len(lost) < _quorum(members)
+    if is_uncertain and not is_majority_lost:
+        return UnknownOutcome(OUTCOME_UNKNOWN)
+    text = f"{OUTCOME_UNKNOWN} {NO_LEADER}" if is_uncertain else NO_LEADER
+    if not members:
+        text = f"{text} {_NO_STATE}"
+    elif not is_majority_lost and (why := _why_none_is_elected(agreement)):
+        text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
+    elif lost:
+        text = f"{text} {_missing(members, lost, view)}; {_remedy(members, lost)}"
+    if is_told_elsewhere:
+        text = text.replace(_HERE, f"on manager {view.hostname(agreement.node_id)}")
+    if not is_majority_lost:
+        return Unavailable(text)
+    return MajorityLostMeanwhile(text) if is_uncertain else MajorityLost(text)
+
+
+def _quorum(members: Sequence[pb.RaftMember]) -> int:
+    return len(members) // 2 + 1
+
+
+def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: Tables) -> str:
+    listed = sorted(
+        f"{view.hostname(member.node_id)} at {member.address} for {span(lost[member.node_id])}"
+        for member in members
+        if member.node_id in lost
+    )
+    verb = "is" if len(lost) == 1 else "are"
+    return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(listed)})"
+
+
+def _why_none_is_elected(agreement: Agreement) -> str:
+    """For a majority that is reachable; empty while an election may just be under way."""
+    if agreement.leaderless_seconds < STALLED_SECONDS:
+        return ""
+    if agreement.missing_entries:
+        cause = f"the log {_HERE} lacks {agreement.missing_entries} acknowledged entries"
+    else:
+        cause = "the logs of some may lack acknowledged entries"
+    return (
+        f"those that answer have elected nobody for {span(agreement.leaderless_seconds)}: {cause}, and "
+        "such a manager waits for one that has them. Bring the last leader back; if it is lost for good, run "
+        '"swarmlet swarm init --force-new-cluster" on the manager with the newest data'
+    )
+
+
+def _remedy(members: Sequence[pb.RaftMember], lost: Mapping[str, float]) -> str:
+    needed = _quorum(members) - (len(members) - len(lost))
+    if needed <= 0:
+        return "the others are enough to elect a leader: try again shortly"
+    if len(lost) == 1:
+        back, gone = "it", "it is"
+    elif needed == len(lost):
+        back, gone = "them", "they are"
+    else:
+        back, gone = f"{'one' if needed == 1 else needed} of them", "they are"
+    return (
+        f'bring {back} back, or, if {gone} lost for good, run "swarmlet swarm init --force-new-cluster" '
+        f"{_HERE}; --stale shows its last known state"
+    )
+
+
+def span(seconds: float) -> str:
+    """A duration in words."""
+    for unit, name in ((86400, "days"), (3600, "h"), (60, "min")):
+        if seconds >= 2 * unit:
+            return f"{seconds // unit:.0f} {name}"
+    return f"{seconds:.0f} s"

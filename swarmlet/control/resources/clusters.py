@@ -1,0 +1,158 @@
+"""The one cluster object: read without its secrets, updated, and its tokens and unlock key rotated."""
+
+from __future__ import annotations
+
+import random
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import CLUSTER_NAME
+from swarmlet.api.disks import validate_cleanup
+from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
+from swarmlet.ca import rotation, tokens, unlockkey
+from swarmlet.ca.custom_root import provided_root
+from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
+from swarmlet.control.base import Part
+from swarmlet.control.resources.volumes import require_claims
+from swarmlet.control.validation.privileges import validate_allowed
+from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+
+class Clusters(Part):
+    async def get_cluster(self, request: pb.GetClusterRequest) -> pb.GetClusterResponse:
+        return pb.GetClusterResponse(cluster=self._shown(the_cluster(self.store.view)))
+
+    async def update_cluster(self, request: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
+        """Without a spec in the request the present one stays: rotating a token needs only the version."""
+        if request.HasField("spec"):
+            validate_cluster_spec(request.spec, cert_expiry_min=self.cert_expiry_min)
+
+        def update(transaction: Transaction) -> None:
+            current = the_cluster(transaction.view)
+            if current.version.index != request.version:
+                raise Conflict("update out of sequence")
+            changed = pb.Cluster()
+            changed.CopyFrom(current)
+            if request.HasField("spec"):
+                if request.spec.orchestration.pin_volumes:
+                    require_claims(transaction.view)
+                validate_cluster_changes(request.spec, current.spec)
+                changed.spec.CopyFrom(request.spec)
+                _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
+            root_pem = current.root_ca.certificate_pem
+            if request.rotate_worker_token:
+                changed.join_tokens.worker = tokens.generate(root_digest(root_pem), self.token_rng)
+            if request.rotate_manager_token:
+                changed.join_tokens.manager = tokens.generate(root_digest(root_pem), self.token_rng)
+            set_unlock_key(changed, rotate=request.rotate_unlock_key, rng=self.token_rng)
+            if changed != current:
+                transaction.update(changed)
+
+        index = await self._commit(request.operation_id, update)
+        cluster = self._shown(the_cluster(self.store.view))
+        return pb.UpdateClusterResponse(cluster=cluster, index=index)
+
+    async def get_unlock_key(self, request: pb.GetUnlockKeyRequest) -> pb.GetUnlockKeyResponse:
+        key = the_cluster(self.store.view).unlock_key
+        return pb.GetUnlockKeyResponse(unlock_key=unlockkey.to_text(key) if key else "")
+
+
+def set_unlock_key(cluster: pb.Cluster, *, rotate: bool = False, rng: random.Random) -> None:
+    """Creates the unlock key if the cluster's spec asks for autolock; else removes it, as Docker does."""
+    if not cluster.spec.encryption_config.auto_lock_managers:
+        cluster.unlock_key = b""
+    elif rotate or not cluster.unlock_key:
+        cluster.unlock_key = unlockkey.generate(rng)
+
+
+def the_cluster(view: Tables) -> pb.Cluster:
+    """Raises Unavailable while a new manager has not yet been told about the cluster."""
+    cluster = view.cluster()
+    if cluster is None:
+        raise Unavailable("this manager does not know the cluster yet: try again in a moment")
+    return cluster
+
+
+def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN) -> None:
+    """Raises InvalidArgument, in Docker's words."""
+    expiry = spec.ca_config.node_cert_expiry_ns
+    # 0 stands for the default.
+    if expiry and expiry < cert_expiry_min / timedelta(microseconds=1) * 1000:
+        raise InvalidArgument("minimum certificate expiry time is: 1h0m0s")
+    if spec.raft.keep_old_snapshots:
+        raise InvalidArgument(
+            "old snapshots are not kept: each manager has only the latest one, so only 0 is valid; to keep "
+            'earlier states, make backups with "swarmlet system backup"'
+        )
+    if spec.dispatcher.heartbeat_period_ns < 0:
+        raise InvalidArgument("heartbeat time period cannot be a negative duration")
+    validate_cleanup(spec.image_cleanup)
+    validate_allowed(list(spec.allowed_privileges))
+    if spec.name != CLUSTER_NAME:
+        raise InvalidArgument("modification of cluster name is not allowed")
+
+
+def validate_cluster_changes(spec: pb.ClusterSpec, before: pb.ClusterSpec) -> None:
+    """Raises InvalidArgument. What earlier versions have stored may stay, so that other updates work."""
+    if spec.ca_config.external_cas and spec.ca_config.external_cas != before.ca_config.external_cas:
+        raise InvalidArgument(
+            "external CAs are not implemented by swarmlet: the managers sign all certificates; to use your "
+            'own root, run "swarmlet swarm ca --rotate --ca-cert FILE --ca-key FILE"'
+        )
+    for name, field, most in (
+        ("ElectionTick", "election_tick", ELECTION_TICKS_MAX),
+        ("HeartbeatTick", "heartbeat_tick", HEARTBEAT_TICKS_MAX),
+        ("LogEntriesForSlowFollowers", "log_entries_for_slow_followers", ENTRIES_FOR_TRANSFERS_MAX),
+    ):
+        value = getattr(spec.raft, field)
+        if value != getattr(before.raft, field) and not 0 <= value <= most:
+            raise InvalidArgument(f"{name} must be between 0 (the default) and {most}")
+
+
+def _follow_ca_config(cluster: pb.Cluster, *, now: datetime, token_rng: random.Random) -> None:
+    """Begins or takes back a rotation of the root if the cluster's new spec requires it.
+
+    As in Docker, a certificate with its key requests that root, and a changed ForceRotate a new one.
+    The user's certificate and key are removed from the spec, as every later update would request
+    them again. Raises InvalidArgument for a root that cannot be used; the cluster object is then
+    only partly changed and must not be stored.
+    """
+    if not cluster.spec.HasField("ca_config"):
+        return
+    config = cluster.spec.ca_config
+    certificate, key = config.signing_ca_cert, config.signing_ca_key
+    config.ClearField("signing_ca_cert")
+    config.ClearField("signing_ca_key")
+    if certificate or key:
+        _rotate_to(cluster, provided_root(certificate.encode(), key.encode(), now), token_rng)
+    elif config.force_rotate != cluster.root_ca.last_forced_rotation:
+        _begin(cluster, RootCA.create(now), token_rng)
+    cluster.root_ca.last_forced_rotation = config.force_rotate
+
+
+def _rotate_to(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> None:
+    present = cluster.root_ca
+    if root.certificate_pem == present.certificate_pem:
+        if present.HasField("rotation"):
+            rotation.take_back(cluster)
+    elif root.certificate_pem != present.rotation.certificate_pem:
+        _check_is_told_apart(root, present)
+        _begin(cluster, root, token_rng)
+
+
+def _check_is_told_apart(root: RootCA, present: pb.RootCA) -> None:
+    """Refuses a root that looks like another one: verifiers may then try only the wrong one, and fail."""
+    for other in (present.certificate_pem, present.rotation.certificate_pem):
+        if other and is_confusable(root.certificate_pem, other):
+            raise InvalidArgument(
+                "the CA certificate has the name and the subject key identifier of the root that it is to "
+                "replace, but another key: nodes could not tell them apart"
+            )
+
+
+def _begin(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> None:
+    digest = root.digest()
+    worker, manager = tokens.generate(digest, token_rng), tokens.generate(digest, token_rng)
+    rotation.begin(cluster, root, pb.JoinTokens(worker=worker, manager=manager))

@@ -1,0 +1,182 @@
+"""Networks: created, listed, shown and removed. The allocator assigns their subnets and addresses.
+
+The rules and their words are SwarmKit's (manager/controlapi/network.go) and the Docker
+Engine's.
+"""
+
+from __future__ import annotations
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmlet.api.features import NETWORK_PLUGINS_LEVEL
+from swarmlet.api.ids import id_from
+from swarmlet.control import filters
+from swarmlet.control.base import Part
+from swarmlet.control.references import find_named
+from swarmlet.control.validation.network_spec import (
+    POOL_OVERLAPS,
+    check_overlay_options,
+    fill_network_defaults,
+    make_canonical,
+    validate_network_spec,
+)
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+_FILTERS = frozenset({"id", "name", "driver", "label", "scope", "type"})
+NETWORKS_PER_SERVICE_MAX = 64
+_TYPES = {"builtin": True, "custom": False}
+
+
+class Networks(Part):
+    async def list_networks(self, request: pb.ListNetworksRequest) -> pb.ListNetworksResponse:
+        wanted = filters.read_filters(request.filters, _FILTERS)
+        types = filters.read_words(wanted, "type", _TYPES)
+        names, drivers, scopes = (wanted.get(key, ()) for key in ("name", "driver", "scope"))
+        found = [
+            network
+            for network in self.store.view.networks
+            if filters.has_prefix(network.id, wanted.get("id", ()))
+            and (not names or any(name in network.spec.name for name in names))
+            and (not drivers or networks.driver_of(network.spec) in drivers)
+            and (not scopes or network.spec.scope in scopes)
+            and (not types or networks.is_predefined(network) in types)
+            and filters.has_labels(network.spec.labels, wanted.get("label", ()))
+        ]
+        response = pb.ListNetworksResponse()
+        await self._add_all(response.networks, found)
+        return response
+
+    async def get_network(self, request: pb.GetNetworkRequest) -> pb.GetNetworkResponse:
+        found = find_named(self.store.view.networks, request.reference)
+        return pb.GetNetworkResponse(network=self._shown(found))
+
+    async def create_network(self, request: pb.CreateNetworkRequest) -> pb.CreateNetworkResponse:
+        operation_id = self._operation_id(request.operation_id)
+        network = pb.Network(id=id_from("network", operation_id), spec=request.spec)
+        fill_network_defaults(network.spec)
+        validate_network_spec(network.spec)
+        make_canonical(network.spec)
+
+        def create(transaction: Transaction) -> None:
+            view = transaction.view
+            if view.networks.get(network.id) is not None:
+                return
+            check_new_network(view, network)
+            transaction.create(network)
+
+        index = await self._commit(operation_id, create)
+        return pb.CreateNetworkResponse(network_id=network.id, index=index)
+
+    async def remove_network(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
+        def remove(transaction: Transaction) -> None:
+            view = transaction.view
+            network = find_named(view.networks, request.network_id)
+            if networks.is_predefined(network):
+                raise PermissionDenied(f"{network.spec.name} is a pre-defined network and cannot be removed")
+            _check_unused(view, network)
+            transaction.delete(pb.Network, network.id)
+            cluster = view.cluster()
+            if network.spec.ingress and cluster is not None and not cluster.ingress_removed:
+                with transaction.edit(cluster) as changed:
+                    changed.ingress_removed = True
+
+        index = await self._commit(request.operation_id, remove)
+        return pb.RemoveNetworkResponse(index=index)
+
+
+def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Replaces names by ids.
+
+    Raises NotFound, InvalidArgument for the ingress network and for one that is named
+    twice, FailedPrecondition for published ports while there is no ingress network.
+    """
+    if len(spec.task_template.networks) > NETWORKS_PER_SERVICE_MAX:
+        raise InvalidArgument(f"a service can be on at most {NETWORKS_PER_SERVICE_MAX} networks")
+    seen: set[str] = set()
+    for attachment in spec.task_template.networks:
+        network = find_named(view.networks, attachment.target)
+        if network.spec.ingress:
+            raise InvalidArgument(
+                f'Service cannot be explicitly attached to the ingress network "{network.spec.name}"'
+            )
+        if network.id in seen:
+            raise InvalidArgument(f"service is already attached to network {network.spec.name}")
+        seen.add(network.id)
+        attachment.target = network.id
+    cluster = view.cluster()
+    if cluster is None or not cluster.ingress_removed or not networks.needs_ingress(spec.endpoint_spec):
+        return
+    if view.ingress_network() is None:
+        raise FailedPrecondition(
+            "service needs ingress network, but no ingress network is present: make one with "
+            '"swarmlet network create --ingress --driver overlay ingress", or publish with mode=host'
+        )
+
+
+def check_new_network(view: Tables, network: pb.Network) -> None:
+    """Raises AlreadyExists or InvalidArgument for a network that cannot be added to the others."""
+    if view.networks.by_name(network.spec.name) is not None:
+        raise AlreadyExists(f"network with name {network.spec.name} already exists")
+    present = view.ingress_network() if network.spec.ingress else None
+    if present is not None:
+        raise AlreadyExists(f"ingress network ({present.id}) is already present")
+    check_overlay_options(network.spec)
+    _check_plugins(view, network.spec)
+    _check_pools(view, network)
+
+
+def _check_pools(view: Tables, network: pb.Network) -> None:
+    """Raises InvalidArgument for a subnet or a VXLAN id that another network has."""
+    vni = network.spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION, "")
+    asked = networks.subnets_of(network)
+    if not vni and not asked:
+        return
+    for other in view.networks:
+        taken = networks.subnets_of(other)
+        if any(networks.overlap(one, another) for one in asked for another in taken):
+            raise InvalidArgument(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
+        options = (other.spec.driver_configuration.options, other.driver_state.options)
+        if vni and any(vni == held.get(networks.VXLAN_IDS_OPTION) for held in options):
+            raise InvalidArgument(f"vxlan id {vni} is in use by network {other.spec.name}")
+
+
+def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
+    """Raises unless some node has the network's driver, and all managers know networks of plugins."""
+    driver = networks.driver_of(spec)
+    if driver not in networks.BUILTIN_DRIVERS:
+        plugins = (plugin for node in view.nodes for plugin in node.description.engine.plugins)
+        installed = {plugin.name.removesuffix(":latest") for plugin in plugins if plugin.type == "Network"}
+        if driver.removesuffix(":latest") not in installed - {networks.ENGINE_DRIVER}:
+            raise InvalidArgument(
+                f'could not find plugin {driver}: plugin "{driver}" not found on any node; install it, '
+                "or use overlay, bridge, macvlan or ipvlan"
+            )
+    elif spec.ipam_options.driver.name == networks.DEFAULT_IPAM:
+        return
+    if view.feature_level < NETWORK_PLUGINS_LEVEL:
+        raise FailedPrecondition(
+            "networks of plugins need a newer version on all managers: upgrade them first"
+        )
+
+
+def _check_unused(view: Tables, network: pb.Network) -> None:
+    """Raises FailedPrecondition while a service or a task needs the network."""
+    name = network.spec.name
+    if network.spec.ingress:
+        for service in view.services:
+            if networks.needs_ingress(service.spec.endpoint_spec):
+                raise FailedPrecondition(
+                    f"ingress network cannot be removed because service {service.spec.name} depends on it"
+                )
+    users = sorted(service.spec.name for service in view.services.find("network", network.id))
+    if users:
+        raise FailedPrecondition(f"network {name} is in use by service {users[0]}")
+    for task in view.tasks.find("network", network.id):
+        raise FailedPrecondition(f"network {name} is in use by task {task.name}")
+    for node in view.nodes.find("guest_network", network.id):
+        guest = next(g for g in node.description.guests if g.network_id == network.id)
+        raise FailedPrecondition(
+            f"network {name} is in use by container {guest.name or guest.container_id or guest.endpoint_id} "
+            f"on node {node.description.hostname}"
+        )

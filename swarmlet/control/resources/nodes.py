@@ -1,0 +1,133 @@
+"""Nodes: listed, labelled, drained, promoted, demoted and removed from the cluster."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word
+from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.control import filters
+from swarmlet.control.base import Part
+from swarmlet.control.references import find_node
+from swarmlet.control.resources.volumes import left_behind_warnings
+from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority, meaning_of_a_loss
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+
+_FILTERS = frozenset({"id", "name", "label", "node.label", "role", "membership"})
+
+
+class Nodes(Part):
+    def _find_node(self, view: Tables, reference: str) -> pb.Node:
+        """Raises NotFound or InvalidArgument."""
+        return find_node(view, reference, own_id=self.agreement.node_id)
+
+    async def list_nodes(self, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
+        wanted = filters.read_filters(request.filters, _FILTERS)
+        roles = filters.read_words(wanted, "role", by_word(pb.NodeRole))
+        memberships = filters.read_words(wanted, "membership", filters.MEMBERSHIPS)
+        nodes = [
+            node
+            for node in self.store.view.nodes
+            if filters.has_prefix(node.id, wanted.get("id", ()))
+            and filters.has_prefix(node.description.hostname, wanted.get("name", ()))
+            and filters.has_labels(node.description.engine.labels, wanted.get("label", ()))
+            and filters.has_labels(node.spec.labels, wanted.get("node.label", ()))
+            and (not roles or node.spec.role in roles)
+            and (not memberships or True in memberships)
+        ]
+        response = pb.ListNodesResponse()
+        await self._add_all(response.nodes, nodes)
+        return response
+
+    async def get_node(self, request: pb.GetNodeRequest) -> pb.GetNodeResponse:
+        found = self._find_node(self.store.view, request.reference)
+        return pb.GetNodeResponse(node=self._shown(found))
+
+    async def update_node(self, request: pb.UpdateNodeRequest) -> pb.UpdateNodeResponse:
+        if request.spec.role not in pb.NodeRole.values():
+            raise InvalidArgument(f"invalid Role: {request.spec.role}")
+        if request.spec.availability not in pb.NodeAvailability.values():
+            raise InvalidArgument(f"invalid Availability: {request.spec.availability}")
+        warning = ""
+        left_behind: list[str] = []
+        asked_for = pb.Node(id=request.node_id)
+
+        def update(transaction: Transaction) -> None:
+            nonlocal asked_for, warning
+            asked_for = current = self._find_node(transaction.view, request.node_id)
+            if not transaction.view.nodes.is_spec_of(current, request.version):
+                raise Conflict("update out of sequence")
+            was_manager = current.spec.role == pb.NODE_ROLE_MANAGER
+            if was_manager and request.spec.role == pb.NODE_ROLE_WORKER:
+                warning = self._check_demotion(transaction.view, current, is_forced=request.force)
+            elif request.spec.role == pb.NODE_ROLE_MANAGER and not was_manager:
+                _check_version(transaction.view, current)
+            if request.spec.availability == pb.NODE_AVAILABILITY_DRAIN != current.spec.availability:
+                left_behind[:] = left_behind_warnings(transaction.view, current, is_removed=False)
+            if request.spec != current.spec:
+                with transaction.edit(current) as changed:
+                    changed.spec.CopyFrom(request.spec)
+
+        index = await self._commit(request.operation_id, update)
+        try:
+            node = self._find_node(self.store.view, asked_for.id)
+        except NotFound:
+            # It was removed after the update, or before this call was repeated: the update was done.
+            node = asked_for
+        warnings = [warning, *left_behind] if warning else left_behind
+        return pb.UpdateNodeResponse(node=self._shown(node), index=index, warnings=warnings)
+
+    async def remove_node(self, request: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
+        warnings: list[str] = []
+
+        def remove(transaction: Transaction) -> None:
+            node = self._find_node(transaction.view, request.node_id)
+            if any(member.node_id == node.id for member in self.agreement.members):
+                raise FailedPrecondition(
+                    f"node {node.id} is a cluster manager and is a member of the raft cluster. "
+                    "It must be demoted to worker before removal"
+                )
+            if node.status.state == pb.NODE_STATE_READY and not request.force:
+                raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
+            warnings[:] = left_behind_warnings(transaction.view, node, is_removed=True)
+            transaction.delete(pb.Node, node.id)
+
+        index = await self._commit(request.operation_id, remove)
+        return pb.RemoveNodeResponse(index=index, warnings=warnings)
+
+    def _check_demotion(self, view: Tables, node: pb.Node, *, is_forced: bool) -> str:
+        """The warning, if any. Raises FailedPrecondition if the managers would lose their majority."""
+        managers = {n.id for n in view.nodes if n.spec.role == pb.NODE_ROLE_MANAGER}
+        members = {member.node_id for member in self.agreement.members}
+        # Without members that are demoted already, since they lose their votes, and promoted nodes that have
+        # not joined, since they may never do.
+        staying = frozenset(members & managers) - {node.id}
+        if len(managers) == 1 or (node.id in members and not staying):
+            raise FailedPrecondition("attempting to demote the last manager of the swarm")
+        if node.id not in members or keeps_majority(staying, self.agreement.reachable()):
+            return meaning_of_a_loss(len(staying)) if node.id in members else ""
+        missing = sorted(map(view.hostname, staying - self.agreement.reachable()))
+        state = (
+            f"of the {len(staying)} other managers only {len(staying) - len(missing)} can be reached"
+            f" (not {', '.join(missing)})"
+        )
+        if is_forced:
+            return (
+                f"{state}: the node is a worker as soon as a majority of them is back, "
+                "until then it keeps its vote"
+            )
+        raise FailedPrecondition(
+            f"{LOSS_OF_QUORUM}: {state}. Bring them back or demote those that are lost first; "
+            'with "swarmlet node demote --force" this node is demoted as soon as the others can do without it'
+        )
+
+
+def _check_version(view: Tables, node: pb.Node) -> None:
+    """Raises FailedPrecondition if the node's version is too old for the cluster's state."""
+    known = node.description.feature_level
+    # Before its first session nothing is known of a node.
+    if node.description.HasField("engine") and known < view.feature_level:
+        raise FailedPrecondition(
+            f"node {node.id} cannot be a manager: the state of the swarm has feature level "
+            f"{view.feature_level}, and its version of Swarmlet supports none above {known}; upgrade it first"
+        )

@@ -1,0 +1,229 @@
+"""Configs and secrets: a name, labels, data that never changes, and services that use it.
+
+New data is a new object that takes over the name: a service refers to one object by id, so its previous
+spec still means the old data. Anyone who may read the cluster may read the data of configs; no response
+ever contains that of secrets.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Iterable
+from copy import deepcopy
+from typing import TYPE_CHECKING, TypeVar
+
+from swarmlet.api import pb
+from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument
+from swarmlet.api.ids import id_from
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control import filters
+from swarmlet.control.base import Part, in_turns
+from swarmlet.control.references import find_named
+from swarmlet.control.resources.services import store_changed, with_spec
+from swarmlet.control.validation.secret_config_spec import (
+    outside_stack,
+    validate_content,
+    validate_payload_spec,
+    validate_templating,
+)
+from swarmlet.store.tables import Table, Tables, kind_of
+from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
+
+if TYPE_CHECKING:
+    from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+P = TypeVar("P", pb.Config, pb.Secret)
+
+_FILTERS = frozenset({"id", "name", "label"})
+
+
+class Payloads(Part):
+    async def list_configs(self, request: pb.ListConfigsRequest) -> pb.ListConfigsResponse:
+        response = pb.ListConfigsResponse()
+        await self._add_wanted(self.store.view.configs, request.filters, response.configs)
+        return response
+
+    async def list_secrets(self, request: pb.ListSecretsRequest) -> pb.ListSecretsResponse:
+        response = pb.ListSecretsResponse()
+        await self._add_wanted(self.store.view.secrets, request.filters, response.secrets)
+        return response
+
+    async def _add_wanted(
+        self, table: Table[P], conditions: Iterable[pb.Filter], shown: RepeatedCompositeFieldContainer[P]
+    ) -> None:
+        wanted = filters.read_filters(conditions, _FILTERS)
+        found = [
+            value
+            for value in table
+            if not value.replaced_by
+            and filters.has_prefix(value.id, wanted.get("id", ()))
+            and filters.has_prefix(value.spec.name, wanted.get("name", ()))
+            and filters.has_labels(value.spec.labels, wanted.get("label", ()))
+        ]
+        async for value in in_turns(found):
+            # One at a time: all data together may be more than the memory holds.
+            copy = shown.add()
+            copy.CopyFrom(value)
+            copy.spec.ClearField("data")
+            self._prepare(copy)
+
+    async def get_config(self, request: pb.GetConfigRequest) -> pb.GetConfigResponse:
+        found = find_named(self.store.view.configs, request.reference)
+        return pb.GetConfigResponse(config=self._shown(found))
+
+    async def get_secret(self, request: pb.GetSecretRequest) -> pb.GetSecretResponse:
+        found = find_named(self.store.view.secrets, request.reference)
+        has_same_data = hmac.compare_digest(found.spec.data, request.data)
+        return pb.GetSecretResponse(secret=self._shown(found), has_same_data=has_same_data)
+
+    async def create_config(self, request: pb.CreateConfigRequest) -> pb.CreateConfigResponse:
+        config = pb.Config(spec=request.spec)
+        index = await self._create_payload(config, request.operation_id)
+        return pb.CreateConfigResponse(config_id=config.id, index=index)
+
+    async def create_secret(self, request: pb.CreateSecretRequest) -> pb.CreateSecretResponse:
+        secret = pb.Secret(spec=request.spec)
+        index = await self._create_payload(secret, request.operation_id)
+        return pb.CreateSecretResponse(secret_id=secret.id, index=index)
+
+    async def _create_payload(self, value: P, operation_id: str) -> int:
+        """Stores the object after giving it an id."""
+        validate_payload_spec(value.spec)
+        operation_id = self._operation_id(operation_id)
+        value.id = id_from(kind_of(value), operation_id)
+
+        def create(transaction: Transaction) -> None:
+            table = transaction.view.table_of(type(value))
+            if table.get(value.id) is not None:
+                return
+            if table.by_name(value.spec.name) is not None:
+                raise AlreadyExists(f"{table.kind} {value.spec.name} already exists")
+            transaction.create(value)
+
+        return await self._commit(operation_id, create)
+
+    async def update_config(self, request: pb.UpdateConfigRequest) -> pb.UpdateConfigResponse:
+        config, index = await self._update_payload(self.store.view.configs, request.config_id, request)
+        users = [user.id for user in self.store.view.services.find("config", config.id)]
+        return pb.UpdateConfigResponse(config=self._shown(config), index=index, service_ids=users)
+
+    async def update_secret(self, request: pb.UpdateSecretRequest) -> pb.UpdateSecretResponse:
+        secret, index = await self._update_payload(self.store.view.secrets, request.secret_id, request)
+        users = [user.id for user in self.store.view.services.find("secret", secret.id)]
+        return pb.UpdateSecretResponse(secret=self._shown(secret), index=index, service_ids=users)
+
+    async def _update_payload(
+        self, table: Table[P], reference: str, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest
+    ) -> tuple[P, int]:
+        operation_id = self._operation_id(request.operation_id)
+        new_id = id_from(table.kind, operation_id)
+
+        def update(transaction: Transaction) -> None:
+            _change(transaction, table, find_named(table, reference), request, new_id=new_id)
+
+        index = await self._commit(operation_id, update)
+        return table.get(new_id) or find_named(table, reference), index
+
+    async def remove_config(self, request: pb.RemoveConfigRequest) -> pb.RemoveConfigResponse:
+        index = await self._remove_payload(self.store.view.configs, request.config_id, request.operation_id)
+        return pb.RemoveConfigResponse(index=index)
+
+    async def remove_secret(self, request: pb.RemoveSecretRequest) -> pb.RemoveSecretResponse:
+        index = await self._remove_payload(self.store.view.secrets, request.secret_id, request.operation_id)
+        return pb.RemoveSecretResponse(index=index)
+
+    async def _remove_payload(self, table: Table[P], reference: str, operation_id: str) -> int:
+        """Removes the object with its earlier versions. Refused while services refer to one of them."""
+
+        def remove(transaction: Transaction) -> None:
+            name = find_named(table, reference).spec.name
+            versions = table.find("name", name)
+            users = [u.spec.name for u in _users(transaction.view, table.kind, {v.id for v in versions})]
+            if users:
+                plural = "s" if len(users) > 1 else ""
+                raise InvalidArgument(
+                    f"{table.kind} '{name}' is in use by the following service{plural}: "
+                    f"{', '.join(sorted(users))}"
+                )
+            for version in versions:
+                transaction.delete(type(version), version.id)
+
+        return await self._commit(operation_id, remove)
+
+
+def _change(
+    transaction: Transaction,
+    table: Table[P],
+    found: P,
+    request: pb.UpdateConfigRequest | pb.UpdateSecretRequest,
+    *,
+    new_id: str,
+) -> None:
+    """Changes the labels; other data makes a new version, to which all services that use it are updated.
+
+    Data and a template driver that the request leaves out stay, but a driver without a name removes the
+    present one; labels are always replaced. Raises Conflict when the request's version is not the present
+    one, FailedPrecondition when a stack would undo a change made outside it or a service may not be
+    updated, and InvalidArgument.
+    """
+    if found.version.index != request.version or found.replaced_by:
+        raise Conflict("update out of sequence")
+    latest = deepcopy(found)
+    _take_up(latest.spec, request.spec)
+    validate_content(latest.spec)
+    has_new_data = latest.spec.data != found.spec.data
+    if request.from_stack:
+        if has_new_data and found.changed_outside_stack and not request.force:
+            raise FailedPrecondition(outside_stack(table.kind, found.spec.name, "changed"))
+        latest.changed_outside_stack = False
+    elif has_new_data and STACK_LABEL in found.spec.labels:
+        latest.changed_outside_stack = True
+    if (latest.spec.data, latest.spec.templating) != (found.spec.data, found.spec.templating):
+        # Both are written at once, and each may be nearly as large as a transaction.
+        transaction.bytes_max = 2 * TRANSACTION_BYTES_MAX
+        with transaction.edit(found) as replaced:
+            replaced.replaced_by = latest.id = new_id
+        latest.ClearField("version")
+        transaction.create(latest)
+    elif latest != found:
+        transaction.update(latest)
+    if latest.id == new_id or request.spec.data:
+        earlier = {version.id for version in table.find("name", found.spec.name)} - {latest.id}
+        for service in _users(transaction.view, table.kind, earlier):
+            try:
+                store_changed(transaction, _with_latest(service, table.kind, earlier, latest.id))
+            except FailedPrecondition as error:
+                raise FailedPrecondition(
+                    f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error}"
+                ) from None
+
+
+def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, asked: pb.ConfigSpec | pb.SecretSpec) -> None:
+    if asked.name not in ("", spec.name):
+        raise InvalidArgument(f"{spec.name} cannot be renamed: create another one")
+    spec.labels.clear()
+    spec.labels.update(asked.labels)
+    spec.data = asked.data or spec.data
+    if asked.HasField("templating") and asked.templating != spec.templating:
+        validate_templating(asked.templating)
+        spec.templating.CopyFrom(asked.templating)
+    if not spec.templating.name:
+        spec.ClearField("templating")
+
+
+def _users(view: Tables, word: str, object_ids: Iterable[str]) -> list[pb.Service]:
+    users = {user.id: user for object_id in object_ids for user in view.services.find(word, object_id)}
+    return [users[service_id] for service_id in sorted(users)]
+
+
+def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: str) -> pb.Service:
+    """The service with the latest version of a secret or config instead of earlier ones."""
+    spec = deepcopy(service.spec)
+    container = spec.task_template.container_spec
+    if word == "secret":
+        for secret in container.secrets:
+            secret.secret_id = latest_id if secret.secret_id in earlier else secret.secret_id
+    else:
+        for config in container.configs:
+            config.config_id = latest_id if config.config_id in earlier else config.config_id
+    return with_spec(service, spec)

@@ -1,0 +1,330 @@
+"""Services: created, updated, rolled back, removed and listed. The leader's controllers make their tasks."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from datetime import datetime
+
+from swarmlet.api import pb, taskstate
+from swarmlet.api.constraints import constraint_warnings
+from swarmlet.api.engineoptions import engine_warnings, volume_warnings
+from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.ids import id_from
+from swarmlet.api.jobs import begin_run, is_job, schedule_of
+from swarmlet.control import filters
+from swarmlet.control.base import Part
+from swarmlet.control.names import invent_name
+from swarmlet.control.references import find_named
+from swarmlet.control.resources.networks import resolve_networks
+from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
+from swarmlet.control.validation.ports import check_ports
+from swarmlet.control.validation.privileges import check_allowed
+from swarmlet.control.validation.service_settings import check_settings
+from swarmlet.control.validation.service_spec import (
+    fill_defaults,
+    validate_service_spec,
+)
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
+
+ROLLBACK_PREVIOUS = "previous"
+_CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
+_FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
+_PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
+_NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
+_ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+
+class Services(Part):
+    async def list_services(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
+        view = self.store.view
+        wanted = filters.read_filters(request.filters, _FILTERS)
+        modes = filters.read_words(wanted, "mode", filters.MODES)
+        runtimes = wanted.get("runtime", ())
+        services = [
+            service
+            for service in view.services
+            if filters.has_prefix(service.id, wanted.get("id", ()))
+            and filters.has_prefix(service.spec.name, wanted.get("name", ()))
+            and filters.has_labels(service.spec.labels, wanted.get("label", ()))
+            and (not modes or service.spec.mode.WhichOneof("mode") in modes)
+            and (not runtimes or (service.spec.task_template.runtime or "container") in runtimes)
+        ]
+        statuses = [service_status(view, s) for s in services] if request.status else []
+        response = pb.ListServicesResponse()
+        await self._add_all(response.services, services)
+        for shown, status in zip(response.services, statuses, strict=False):
+            shown.service_status.CopyFrom(status)
+        return response
+
+    async def get_service(self, request: pb.GetServiceRequest) -> pb.GetServiceResponse:
+        found = find_named(self.store.view.services, request.reference)
+        return pb.GetServiceResponse(service=self._shown(found))
+
+    async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
+        operation_id = self._operation_id(request.operation_id)
+        service_id = id_from("service", operation_id)
+        asked = deepcopy(request.spec)
+        fill_defaults(asked)
+        if not asked.name:
+            view = self.store.view
+            asked.name = invent_name(self.rng, lambda name: view.services.by_name(name) is not None)
+        validate_service_spec(asked)
+        check_settings(asked)
+
+        def create(transaction: Transaction) -> None:
+            if transaction.get(pb.Service, service_id) is not None:
+                return
+            service = pb.Service(id=service_id, spec=asked)
+            service.spec_version.index = 1
+            if is_job(asked.mode):
+                service.job_status.CopyFrom(_first_status(asked, self.now()))
+            resolve_networks(transaction.view, service.spec)
+            check_ports(transaction.view, service.spec, service_id=service_id)
+            _check_references(transaction.view, service.spec)
+            check_allowed(transaction.view, service.spec)
+            check_level(transaction.view, service.spec)
+            transaction.create(service)
+
+        index = await self._commit(operation_id, create)
+        warnings = self._warnings(asked, None)
+        return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
+
+    async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
+        if request.rollback not in ("", "none", ROLLBACK_PREVIOUS):
+            raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
+        is_rollback = request.rollback == ROLLBACK_PREVIOUS
+        asked_for = pb.Service(id=request.service_id)
+
+        def update(transaction: Transaction) -> None:
+            nonlocal asked_for
+            view = transaction.view
+            asked_for = current = find_named(view.services, request.service_id)
+            # What the leader itself changes in a service does not conflict with users' updates.
+            if not view.services.is_spec_of(current, request.version):
+                raise Conflict("update out of sequence")
+            if request.rebalance:
+                changed = self._to_rebalance(current)
+            elif is_rollback:
+                changed = self._rolled_back(view, current)
+            else:
+                changed = with_spec(current, updated_spec(view, current, request.spec))
+            if changed == current:
+                return
+            if is_job(changed.spec.mode) and changed.spec != current.spec:
+                _update_runs(changed, self.now())
+            if changed.spec.endpoint_spec != current.spec.endpoint_spec:
+                check_ports(view, changed.spec, service_id=current.id)
+            _check_references(view, changed.spec)
+            check_level(view, changed.spec)
+            check_volumes_stay(view, current, changed.spec)
+            store_changed(transaction, changed)
+
+        index = await self._commit(request.operation_id, update)
+        try:
+            service = find_named(self.store.view.services, asked_for.id)
+        except NotFound:
+            # It was removed after the update, or before this call was repeated: the update was done.
+            service = asked_for
+        warnings = self._warnings(service.spec, asked_for.spec)
+        if not is_rollback:
+            before, after = (each.spec.task_template.container_spec for each in (asked_for, service))
+            warnings += volume_warnings(before, after)
+        return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
+
+    def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
+        """Warnings about settings that are accepted, but will not do what the user expects."""
+        template = spec.task_template
+        return [
+            *unpinned_warnings(self.store.view, spec, before),
+            *constraint_warnings(template.placement.constraints),
+            *engine_warnings(template.container_spec, self.store.view.nodes),
+        ]
+
+    async def remove_service(self, request: pb.RemoveServiceRequest) -> pb.RemoveServiceResponse:
+        def remove(transaction: Transaction) -> None:
+            transaction.delete(pb.Service, find_named(transaction.view.services, request.service_id).id)
+
+        index = await self._commit(request.operation_id, remove)
+        return pb.RemoveServiceResponse(index=index)
+
+    def _to_rebalance(self, current: pb.Service) -> pb.Service:
+        if current.spec.mode.WhichOneof("mode") != "replicated":
+            raise FailedPrecondition("only replicated services can be rebalanced")
+        changed = deepcopy(current)
+        changed.rebalance_asked.FromDatetime(self.now())
+        return changed
+
+    def _rolled_back(self, view: Tables, current: pb.Service) -> pb.Service:
+        if not current.HasField("previous_spec"):
+            raise FailedPrecondition(f"service {current.id} does not have a previous spec")
+        previous = deepcopy(current.previous_spec)
+        # A network may have been removed since.
+        resolve_networks(view, previous)
+        changed = with_spec(current, previous)
+        if is_job(changed.spec.mode):
+            # Jobs have neither rolling updates nor rollbacks.
+            return changed
+        changed.update_status.Clear()
+        changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
+        changed.update_status.message = "manually requested rollback"
+        changed.update_status.started_at.FromDatetime(self.now())
+        return changed
+
+
+def updated_spec(view: Tables, current: pb.Service, asked: pb.ServiceSpec) -> pb.ServiceSpec:
+    """The valid spec that an update asks for, completed by what the user never sees or may leave out.
+
+    Raises InvalidArgument, and FailedPrecondition for what an update may not change.
+    """
+    spec = deepcopy(asked)
+    spec.name = asked.name or current.spec.name
+    if spec.mode.WhichOneof("mode") is None:
+        spec.mode.CopyFrom(current.spec.mode)
+    fill_defaults(spec)
+    old_container, container = current.spec.task_template.container_spec, spec.task_template.container_spec
+    # Reads hide the credentials, so a spec that was read and sent back comes without them.
+    if old_container.pull_auth and not container.pull_auth:
+        container.pull_auth = old_container.pull_auth
+    if spec.name != current.spec.name:
+        raise FailedPrecondition("renaming services is not supported")
+    if spec.mode.WhichOneof("mode") != current.spec.mode.WhichOneof("mode"):
+        raise FailedPrecondition("service mode change is not allowed")
+    validate_service_spec(spec)
+    check_settings(spec, current.spec)
+    _check_autoscaled(spec.name, current.spec.mode.replicated, spec.mode.replicated)
+    resolve_networks(view, spec)
+    return spec
+
+
+def _check_autoscaled(name: str, old: pb.ReplicatedMode, new: pb.ReplicatedMode) -> None:
+    """Raises FailedPrecondition for a number of replicas that the autoscaler would change back."""
+    bounds = new.autoscale
+    if new.HasField("autoscale") and bounds == old.autoscale and new.replicas != old.replicas:
+        raise FailedPrecondition(
+            f"service {name} has between {bounds.min} and {bounds.max} replicas, set by its autoscaling: "
+            "change the limits with --autoscale, or turn it off with --autoscale off"
+        )
+
+
+def store_changed(transaction: Transaction, changed: pb.Service) -> None:
+    """Every change of a service by a user ends here. Raises FailedPrecondition for forbidden privileges."""
+    check_allowed(transaction.view, changed.spec)
+    # Only the new spec counts as the request's size: a service that was accepted can always be changed.
+    beside_spec = changed.ByteSize() - changed.spec.ByteSize()
+    transaction.bytes_max = min(transaction.bytes_max + beside_spec, _CHANGE_BYTES_MAX)
+    transaction.update(changed)
+
+
+def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
+    """The service with a new spec. An update without changes only resumes a paused one."""
+    changed = deepcopy(current)
+    is_changed = spec != current.spec
+    goes_on = (
+        current.update_status.state in _ROLLING
+        and spec.task_template == current.spec.task_template
+        and spec.endpoint_spec == current.spec.endpoint_spec
+    )
+    if current.update_status.state in _PAUSED or (is_changed and not goes_on):
+        # The rollout of the change writes a new one.
+        changed.ClearField("update_status")
+    if is_changed:
+        state = current.update_status.state
+        is_unproven = (
+            state == pb.UPDATE_STATE_PAUSED
+            or (goes_on and state == pb.UPDATE_STATE_UPDATING)
+            # A stack's configs are updated just before its services: a rollback undoes both.
+            or (state in _NOT_DONE and _differ_in_data_alone(current.previous_spec, current.spec))
+        )
+        if not (is_unproven and current.HasField("previous_spec") and current.previous_spec != spec):
+            # Otherwise, a rollback leads to what ran before, not to a spec that has just failed or still may.
+            changed.previous_spec.CopyFrom(current.spec)
+        elif goes_on and spec.mode != current.spec.mode:
+            # Scaling a service while it is updated is not undone with the update.
+            changed.previous_spec.mode.CopyFrom(spec.mode)
+        changed.spec.CopyFrom(spec)
+        changed.spec_version.index = current.spec_version.index + 1
+    return changed
+
+
+def _differ_in_data_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    """Whether they use other versions of the same secrets and configs, and are the same apart from that."""
+    one, other = deepcopy(one), deepcopy(other)
+    for spec in (one, other):
+        for secret in spec.task_template.container_spec.secrets:
+            secret.ClearField("secret_id")
+        for config in spec.task_template.container_spec.configs:
+            config.ClearField("config_id")
+    return one == other
+
+
+def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:
+    """A job runs at once, unless it has a schedule."""
+    status = pb.JobStatus()
+    status.job_iteration.SetInParent()
+    if schedule_of(spec.mode) is None:
+        status.last_execution.FromDatetime(now)
+    return status
+
+
+def _update_runs(job: pb.Service, now: datetime) -> None:
+    """Begins a new run of an updated job, in place of the present one.
+
+    The run of a scheduled job goes on, even if the update only removes the schedule: tasks started from now
+    on follow the new spec. Only --force makes it run now.
+    """
+    before, after = schedule_of(job.previous_spec.mode), schedule_of(job.spec.mode)
+    if before != after:
+        # The leader sets them again.
+        job.job_status.ClearField("next_run")
+        job.job_status.ClearField("skipped")
+    is_forced = job.spec.task_template.force_update > job.previous_spec.task_template.force_update
+    if is_forced or (before is None and after is None):
+        is_beside = after is not None and after.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
+        begin_run(job.job_status, now, beside=is_beside)
+
+
+def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
+    if spec.task_template.placement.pin_volumes:
+        require_claims(view)
+
+
+def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Raises InvalidArgument when a secret or config does not exist, or not under that name."""
+    container = spec.task_template.container_spec
+    references: dict[str, list[tuple[str, pb.Secret | pb.Config | None]]] = {
+        "secret": [(s.secret_name, view.secrets.get(s.secret_id)) for s in container.secrets],
+        "config": [(c.config_name, view.configs.get(c.config_id)) for c in container.configs],
+    }
+    for word, named in references.items():
+        missing = [name for name, found in named if found is None or found.spec.name != name]
+        if missing:
+            plural = "s" if len(missing) > 1 else ""
+            raise InvalidArgument(f"{word}{plural} not found: {', '.join(missing)}")
+
+
+def service_status(view: Tables, service: pb.Service) -> pb.ServiceStatus:
+    """The numbers of running, desired and completed tasks.
+
+    A task that is being replaced does not count as running, even while its node is lost and cannot
+    report that the task has stopped.
+    """
+    tasks = view.tasks.find("service", service.id)
+    if service.HasField("job_status"):
+        # Docker counts the newest run alone.
+        tasks = [t for t in tasks if t.job_iteration == service.job_status.job_iteration]
+    status = pb.ServiceStatus()
+    status.running_tasks = sum(taskstate.is_running(t) for t in tasks)
+    completed = {slot_key(t) for t in tasks if taskstate.has_completed(t)}
+    status.completed_tasks = len(completed)
+    mode = service.spec.mode
+    match mode.WhichOneof("mode"):
+        case "replicated":
+            status.desired_tasks = mode.replicated.replicas
+        case "replicated_job":
+            status.desired_tasks = mode.replicated_job.max_concurrent
+        case _:
+            status.desired_tasks = len({slot_key(t) for t in tasks if taskstate.is_wanted_up(t)} - completed)
+    return status

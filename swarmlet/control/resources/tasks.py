@@ -1,0 +1,57 @@
+"""Tasks: listed and shown. Users neither create nor change them."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word
+from swarmlet.api.tasktemplates import container_name
+from swarmlet.control import filters
+from swarmlet.control.base import Part
+from swarmlet.control.references import find_named, find_node, find_task
+from swarmlet.store.tables import Tables
+
+_FILTERS = frozenset({"id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"})
+
+
+class Tasks(Part):
+    async def list_tasks(self, request: pb.ListTasksRequest) -> pb.ListTasksResponse:
+        view = self.store.view
+        wanted = filters.read_filters(request.filters, _FILTERS)
+        desired = filters.read_words(wanted, "desired-state", by_word(pb.TaskState))
+        runtimes = wanted.get("runtime", ())
+        tasks = [
+            task
+            for task in self._candidates(view, wanted)
+            if filters.has_prefix(task.id, wanted.get("id", ()))
+            and filters.has_prefix(container_name(task), wanted.get("name", ()))
+            and filters.has_labels(task.service_labels, wanted.get("label", ()))
+            and (not desired or task.desired_state in desired)
+            and (not runtimes or (task.spec.runtime or "container") in runtimes)
+            and ("_up-to-date" not in wanted or _is_up_to_date(view, task))
+        ]
+        response = pb.ListTasksResponse()
+        await self._add_all(response.tasks, tasks)
+        return response
+
+    async def get_task(self, request: pb.GetTaskRequest) -> pb.GetTaskResponse:
+        found = find_task(self.store.view, request.reference)
+        return pb.GetTaskResponse(task=self._shown(found))
+
+    def _candidates(self, view: Tables, wanted: filters.Wanted) -> list[pb.Task]:
+        """The tasks of the services and nodes asked for, found by index."""
+        own_id = self.agreement.node_id
+        services = {find_named(view.services, reference).id: None for reference in wanted.get("service", ())}
+        nodes = {find_node(view, reference, own_id=own_id).id: None for reference in wanted.get("node", ())}
+        if services:
+            found = [t for service_id in services for t in view.tasks.find("service", service_id)]
+            return [t for t in found if not nodes or t.node_id in nodes]
+        if nodes:
+            return [t for node_id in nodes for t in view.tasks.find("node", node_id)]
+        return list(view.tasks)
+
+
+def _is_up_to_date(view: Tables, task: pb.Task) -> bool:
+    service = view.services.get(task.service_id)
+    if service is None:
+        return False
+    return task.spec_version == service.spec_version or task.spec == service.spec.task_template

@@ -1,0 +1,183 @@
+"""Checks that a volume can be moved, and stores the move in its claim, for `manager.volume_mover`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.taskstate import is_occupying, is_wanted
+from swarmlet.api.volumes import VolumeKey, is_moving
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.references import find_node
+from swarmlet.control.resources.volume_calls import call_node
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of, require_claims
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, claimed_keys, users_of, write_claim
+from swarmlet.util.quantities import format_size
+
+SPARE_BYTES = 16 << 20
+"""What the target's disk must have left after the move."""
+_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+
+async def move_volume(
+    store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
+) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
+    """Yields one response, once the move has begun. Raises NotFound, InvalidArgument, FailedPrecondition."""
+    view, key = store.view, key_of(request.name, request.replica)
+    if not request.operation_id:
+        raise InvalidArgument("a move needs an operation id")
+    if request.cancel:
+        await store.update(lambda transaction: _cancel(transaction, key), operation_id=request.operation_id)
+    elif store.operation_index(request.operation_id) is None:
+        require_claims(view)
+        target = find_node(view, request.node, own_id=own_id)
+        source = _check(view, key, target)
+        move = await _survey(view, agents, key, source, target)
+        move.operation_id = request.operation_id
+        move.id = move.id or request.operation_id
+
+        def begin(transaction: Transaction) -> None:
+            if _check(view, key, find_node(view, target.id, own_id=own_id)).id != source.id:
+                raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
+            write_claim(transaction, key, source, has_data=True)
+            claim = transaction.get(pb.VolumeClaim, key.claim_id)
+            assert claim is not None
+            with transaction.edit(claim) as changed:
+                changed.move.CopyFrom(move)
+
+        await store.update(begin, operation_id=request.operation_id)
+    users = [task for task in users_of(view, key) if is_wanted(task)]
+    others = {other.name for task in users for other in claimed_keys(view, task) if _stays(view, other, key)}
+    yield pb.MoveVolumeResponse(
+        claim_id=key.claim_id,
+        service_ids=[] if others else sorted({task.service_id for task in users}),
+        warnings=[
+            f"its users start again only when volume {name} is moved there too" for name in sorted(others)
+        ],
+    )
+
+
+def _stays(view: Tables, other: VolumeKey, moved: VolumeKey) -> bool:
+    claim, moving = claim_of(view, other), claim_of(view, moved)
+    if other == moved or claim is None or moving is None:
+        return False
+    return (
+        claim.move.target_node_id if is_moving(claim) else claim.spec.node_id
+    ) != moving.move.target_node_id
+
+
+def _cancel(transaction: Transaction, key: VolumeKey) -> None:
+    claim = claim_of(transaction.view, key)
+    if claim is None or not is_moving(claim):
+        raise FailedPrecondition(f"volume {key.name} is not being moved")
+    with transaction.edit(claim) as changed:
+        changed.move.is_cancelled = True
+
+
+def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
+    """What the swarm's state says against the move; returns the source."""
+    check_not_moving(view, key.name)
+    source, hostname = _source(view, key), view.hostname(target.id)
+    if source.id == target.id:
+        raise FailedPrecondition(f"volume {key.name} is on {hostname} already")
+    for node in (source, target):
+        if node.status.state != pb.NODE_STATE_READY:
+            raise FailedPrecondition(f"node {view.hostname(node.id)} is down: a move needs both nodes")
+    if target.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
+        raise FailedPrecondition(
+            f'node {hostname} takes no tasks: "swarmlet node update --availability active {hostname}"'
+        )
+    if any(copy.node_id == target.id and copy.HasField("claim") for copy in copies_of(view, key.name)):
+        raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
+    users = {task.id for task in users_of(view, key)}
+    for task in view.tasks.find("local_volume", key.name):
+        service = view.services.get(task.service_id)
+        if service is None or not (is_occupying(task) or is_wanted(task)):
+            continue
+        if reason := _objection(service, task, source, target, follows_claim=task.id in users):
+            raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
+    return source
+
+
+def _objection(
+    service: pb.Service, task: pb.Task, source: pb.Node, target: pb.Node, *, follows_claim: bool
+) -> str:
+    if not follows_claim:
+        writes = any(
+            m.type == pb.MOUNT_TYPE_VOLUME and not m.read_only for m in task.spec.container_spec.mounts
+        )
+        is_in_the_way = writes and task.node_id == source.id
+        return "writes to it and would not move with it; stop that service first" if is_in_the_way else ""
+    is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
+    # An update that has only just been stored has no status yet.
+    if service.update_status.state in _UPDATING or (
+        is_outdated and is_wanted(task) and not service.update_status.state
+    ):
+        return "is being updated; wait until that is done"
+    if task.HasField("job_iteration") and is_occupying(task):
+        return "is a job that uses it now; wait until that is done"
+    if task.node_id not in ("", source.id) and is_wanted(task):
+        return "uses another node's copy; restart that service first"
+    if not node_matches(service.spec.task_template.placement.constraints, target):
+        return "has constraints that the target does not meet; let them allow both nodes first"
+    return ""
+
+
+def _source(view: Tables, key: VolumeKey) -> pb.Node:
+    claim = claim_of(view, key)
+    ids = (
+        [claim.spec.node_id]
+        if claim is not None
+        else [node.id for node in view.nodes.find("volume", key.name)]
+    )
+    if len(ids) > 1:
+        raise FailedPrecondition(
+            f"volume {key.name} is on several nodes ({', '.join(sorted(map(view.hostname, ids)))}): choose "
+            f'the one to move with "swarmlet volume claim {key.name} NODE"'
+        )
+    node = view.nodes.get(ids[0]) if ids else None
+    if node is None:
+        raise NotFound(f"no node has a local volume {key.name}; other drivers and shares are not moved")
+    return node
+
+
+async def _survey(
+    view: Tables, agents: AgentCaller, key: VolumeKey, source: pb.Node, target: pb.Node
+) -> pb.VolumeMove:
+    """What the two nodes say against the move."""
+    call = pb.VolumeCall(name=key.name, inspect=True)
+    (old,), (new,) = [
+        [a.facts async for a in call_node(view, agents, node.id, call)] for node in (source, target)
+    ]
+    hostname, claim = view.hostname(target.id), claim_of(view, key)
+    if not old.exists:
+        raise NotFound(f"node {view.hostname(source.id)} has no volume {key.name} yet")
+    if old.writers:
+        raise FailedPrecondition(
+            f"container {', '.join(old.writers)} writes to volume {key.name}: stop it first"
+        )
+    has_failed = claim is not None and claim.move.state == pb.VOLUME_MOVE_STATE_FAILED
+    # The copy of a move that failed at its last step was never used.
+    earlier_id = claim.move.id if claim is not None and has_failed and claim.move.id == new.move_id else ""
+    if new.exists and not earlier_id:
+        raise FailedPrecondition(
+            f"node {hostname} has a volume {key.name} already; if its data is not needed: "
+            f'"swarmlet volume rm --node {hostname} {key.name}"'
+        )
+    if new.free_bytes < old.size_bytes + SPARE_BYTES:
+        raise FailedPrecondition(
+            f"node {hostname} has no room for volume {key.name}: it takes {format_size(old.size_bytes, 3)}, "
+            f"and {format_size(new.free_bytes, 3)} are free"
+        )
+    return pb.VolumeMove(
+        id=earlier_id,
+        state=pb.VOLUME_MOVE_STATE_STOPPING,
+        source_hostname=view.hostname(source.id),
+        target_node_id=target.id,
+        size_bytes=old.size_bytes,
+        labels=old.labels,
+    )

@@ -1,0 +1,211 @@
+"""Local volumes: listed for the whole swarm, claimed and released; and the warnings that concern them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.taskstate import is_occupying, is_wanted
+from swarmlet.api.volumes import NAME, SHARED, VolumeKey, is_moving, local_mounts, volume_names
+from swarmlet.control import filters
+from swarmlet.control.base import Part, in_turns
+from swarmlet.control.references import find_node
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.volumes import (
+    CLAIMS_MAX,
+    claim_of,
+    is_pinned,
+    is_serving,
+    placement_of,
+    users_of,
+    write_claim,
+)
+
+_FILTERS = frozenset({"name", "node"})
+_NAMES_MAX = 20
+
+
+class Volumes(Part):
+    async def list_volumes(self, request: pb.ListVolumesRequest) -> pb.ListVolumesResponse:
+        view = self.store.view
+        wanted = filters.read_filters(request.filters, _FILTERS)
+        nodes = {find_node(view, each, own_id=self.agreement.node_id).id for each in wanted.get("node", ())}
+        names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
+        response = pb.ListVolumesResponse()
+        async for name in in_turns(sorted(n for n in names if filters.has_prefix(n, wanted.get("name", ())))):
+            response.volumes.extend(v for v in copies_of(view, name) if not nodes or v.node_id in nodes)
+        return response
+
+    async def claim_volume(self, request: pb.ClaimVolumeRequest) -> pb.ClaimVolumeResponse:
+        key = key_of(request.name, request.replica)
+        warnings: list[str] = []
+
+        def claim(transaction: Transaction) -> None:
+            view = transaction.view
+            require_claims(view)
+            check_not_moving(view, key.name)
+            node = find_node(view, request.node, own_id=self.agreement.node_id)
+            _check_claim(view, key, node, is_forced=request.force)
+            elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
+            warnings[:] = [
+                f"{name} keeps using another node's copy until its tasks are replaced: "
+                f'"swarmlet service restart {name}"'
+                for name in sorted({task.service_name for task in elsewhere})
+            ]
+            write_claim(transaction, key, node, has_data=True)
+
+        index = await self._commit(request.operation_id, claim)
+        return pb.ClaimVolumeResponse(index=index, warnings=warnings)
+
+    async def release_volume(self, request: pb.ReleaseVolumeRequest) -> pb.ReleaseVolumeResponse:
+        key = key_of(request.name, request.replica)
+        warnings: list[str] = []
+
+        def release(transaction: Transaction) -> None:
+            view = transaction.view
+            check_not_moving(view, key.name)
+            claim = claim_of(view, key)
+            if claim is None:
+                raise NotFound(f"volume {key.name} has no claim{_of_replica(key)}")
+            for task in users_of(view, key):
+                if is_serving(view, task) and is_pinned(view, placement_of(view, task)):
+                    raise FailedPrecondition(
+                        f"volume {key.name} is in use by service {task.service_name}, which would claim it "
+                        "again: scale that to 0 first, or update it with --pin-volumes=false"
+                    )
+            warnings[:] = [
+                f"the data of volume {key.name} stays on {claim.spec.hostname}; "
+                "its next task may start on another node, without that data"
+            ]
+            with transaction.edit(claim) as changed:
+                changed.spec.released = True
+
+        index = await self._commit(request.operation_id, release)
+        return pb.ReleaseVolumeResponse(index=index, warnings=warnings)
+
+
+def copies_of(view: Tables, name: str) -> list[pb.Volume]:
+    """The volumes of this name: one for each node that has it or is claimed for it."""
+    claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
+    copies = {
+        node_id: pb.Volume(name=name, node_id=node_id, hostname=claim.spec.hostname, claim=claim)
+        for node_id, claim in claims.items()
+    }
+    for node in view.nodes.find("volume", name):
+        copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
+        copy.hostname, copy.exists = view.hostname(node.id), True
+    for task in view.tasks.find("local_volume", name):
+        # A task without a node waits for the claimed one.
+        places = [task.node_id] if task.node_id else claims
+        for user in filter(None, map(copies.get, places)):
+            if (is_occupying(task) or is_wanted(task)) and task.service_name not in user.services:
+                user.services.append(task.service_name)
+    return sorted(copies.values(), key=lambda copy: (copy.hostname, copy.node_id))
+
+
+def check_not_moving(view: Tables, name: str) -> None:
+    """Raises FailedPrecondition."""
+    if any(map(is_moving, view.volume_claims.find("name", name))):
+        raise FailedPrecondition(
+            f'volume {name} is being moved: wait for that, or "swarmlet volume move --cancel {name}"'
+        )
+
+
+def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) -> None:
+    """Raises FailedPrecondition if the spec would replace tasks whose volume is being moved."""
+    if view.volume_claims.count("moving", True) and spec.task_template != service.spec.task_template:
+        for name in {name for task in view.tasks.find("service", service.id) for name in volume_names(task)}:
+            check_not_moving(view, name)
+
+
+def require_claims(view: Tables) -> None:
+    """Raises FailedPrecondition while a manager could not store a claim."""
+    if view.feature_level < VOLUME_CLAIMS_LEVEL:
+        raise FailedPrecondition(
+            f"pinning volumes needs feature level {VOLUME_CLAIMS_LEVEL}, and the swarm has "
+            f'{view.feature_level}: upgrade all managers first; "swarmlet node ls" shows their versions'
+        )
+
+
+def unpinned_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
+    """One warning if the service begins to write to local volumes that its tasks may leave behind."""
+    placement = spec.task_template.placement
+    known = {mount.source for mount in local_mounts(before.task_template)} if before is not None else set()
+    names = [
+        mount.source
+        for mount in local_mounts(spec.task_template)
+        if not mount.read_only and mount.source not in known and not claim_of(view, VolumeKey(mount.source))
+    ]
+    is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
+    if not names or is_decided or spec.mode.WhichOneof("mode") not in ("replicated", "replicated_job"):
+        return []
+    if placement.constraints and sum(node_matches(placement.constraints, node) for node in view.nodes) <= 1:
+        return []
+    return [
+        f"service {spec.name} writes to the local {_volumes(names)}: a task that starts on another node "
+        "gets an empty one. To keep tasks with their data, use --pin-volumes (pin_volumes: true below "
+        'x-swarmlet), or "swarmlet swarm update --pin-volumes" for all services'
+    ]
+
+
+def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> list[str]:
+    """Names the volumes on a node that is drained or removed, and what becomes of their tasks."""
+    claimed = {c.spec.name for c in view.volume_claims.find("node", node.id) if not c.spec.released}
+    tasks = [task for task in view.tasks.find("node", node.id) if task.slot and is_wanted(task)]
+    used = {name for task in tasks for name in volume_names(task)} - claimed
+    others = set(node.description.volumes.names) - claimed - used
+    wait = (
+        'wait until a host of this name joins with the data, or "swarmlet volume release" lets them start '
+        "without it"
+        if is_removed
+        else 'wait until it is active again; "swarmlet volume move" takes the data to another node'
+    )
+    sentences = (
+        (claimed, f"the node has the pinned {_volumes(claimed)}, whose tasks {wait}"),
+        (used, f"the node has the {_volumes(used)}, whose tasks start elsewhere without their data"),
+        (others, f"the node has the {_volumes(others)}, which no task has to leave"),
+    )
+    return [sentence for names, sentence in sentences if names]
+
+
+def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
+    hostname, claim = view.hostname(node.id), claim_of(view, key)
+    if claim is None and len(view.volume_claims) >= CLAIMS_MAX:
+        raise FailedPrecondition(f"there are {CLAIMS_MAX} claims already: remove volumes that nothing needs")
+    for other in (c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released):
+        if other.node_id == node.id and other.replica != key.replica:
+            raise FailedPrecondition(f"volume {key.name} on {hostname} belongs to replica {other.replica}")
+    if is_forced:
+        return
+    if claim is not None and claim.spec.node_id != node.id:
+        raise FailedPrecondition(
+            f'volume {key.name} is claimed for {claim.spec.hostname}: "swarmlet volume move" takes its data '
+            f"along; with --force, tasks use what {hostname} has instead"
+        )
+    inventory = node.description.volumes
+    if inventory.is_complete and key.name not in inventory.names and view.nodes.count("volume", key.name):
+        holders = ", ".join(sorted(view.hostname(each.id) for each in view.nodes.find("volume", key.name)))
+        raise FailedPrecondition(
+            f"volume {key.name} is not on {hostname}, but on {holders}; with --force, tasks start on "
+            f"{hostname} with an empty one"
+        )
+
+
+def key_of(name: str, replica: int = SHARED) -> VolumeKey:
+    if not NAME.fullmatch(name):
+        raise InvalidArgument(f"invalid volume name {name[:300]!r}: use up to 255 of a-z, A-Z, 0-9 and _.-")
+    return VolumeKey(name, replica or SHARED)
+
+
+def _of_replica(key: VolumeKey) -> str:
+    return "" if key.replica == SHARED else f" for replica {key.replica}"
+
+
+def _volumes(names: Collection[str]) -> str:
+    shown = sorted(names)[:_NAMES_MAX]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"

@@ -1,0 +1,1 @@
+"""Defaults and validation of specs. Nothing here writes to the store."""

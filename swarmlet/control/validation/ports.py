@@ -1,0 +1,84 @@
+"""Whether a service's published ports are free in the cluster.
+
+A routed (ingress) port is taken in the whole cluster, a host port only on its node: services may share it,
+and the scheduler keeps them apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT, vxlan_id, vxlan_port
+from swarmlet.store.tables import Tables
+from swarmlet.transport.addresses import split_address
+from swarmlet.transport.bootstrap import ALTERNATE_PORT, tls_ports
+
+_Port = tuple[int, int]
+
+
+def check_ports(view: Tables, spec: pb.ServiceSpec, *, service_id: str) -> None:
+    """Raises InvalidArgument, naming the service that already has a port which `service_id` wants."""
+    routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
+    on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
+    if not routed and not on_host:
+        return
+    _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
+    for other in view.services:
+        if other.id == service_id:
+            continue
+        for port in (*other.spec.endpoint_spec.ports, *_chosen_ports(other)):
+            _check_port(port, other, routed, on_host)
+
+
+def _accepted_earlier(service: pb.Service | None) -> set[_Port]:
+    """The managers' alternate port, if the service has or had it: version 0.1 allowed that."""
+    specs = () if service is None else (service.spec, service.previous_spec)
+    ports = [port for spec in specs for port in spec.endpoint_spec.ports]
+    return _ports(ports, pb.PUBLISH_MODE_INGRESS) & {(pb.PORT_PROTOCOL_TCP, ALTERNATE_PORT)}
+
+
+def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
+    """Ports that the cluster chose, without those that an update has given up: they will be free soon."""
+    left_open = {
+        (p.protocol, p.target_port) for p in service.spec.endpoint_spec.ports if not p.published_port
+    }
+    return (p for p in service.endpoint.ports if (p.protocol, p.target_port) in left_open)
+
+
+def _check_port(port: pb.PortConfig, holder: pb.Service, routed: set[_Port], on_host: set[_Port]) -> None:
+    key = (port.protocol, port.published_port)
+    if port.publish_mode == pb.PUBLISH_MODE_HOST:
+        taken, word = key in routed, "a host-published port"
+    else:
+        taken, word = key in routed or key in on_host, "an ingress port"
+    if taken:
+        raise InvalidArgument(
+            f"port '{port.published_port}' is already in use "
+            f"by service '{holder.spec.name}' ({holder.id}) as {word}"
+        )
+
+
+def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
+    """Refuses ports of managers and overlays: a routed port is taken from all programs of every host."""
+    overlays = {vxlan_port(network) for network in view.networks if vxlan_id(network)}
+    overlays |= {cluster.data_path_port or VXLAN_PORT for cluster in view.clusters}
+    for own in overlays | {ENCRYPTED_DATA_PATH_PORT}:
+        if (pb.PORT_PROTOCOL_UDP, own) in routed:
+            raise InvalidArgument(f"port '{own}' is already in use by the cluster's overlay networks")
+    if not any(protocol == pb.PORT_PROTOCOL_TCP for protocol, _ in routed):
+        return
+    for node in view.nodes.find("manager", True):
+        _, cluster_port = split_address(node.manager_status.addr)
+        for port in (cluster_port, *tls_ports(cluster_port)):
+            if (pb.PORT_PROTOCOL_TCP, port) in routed:
+                name = node.description.hostname or node.id
+                raise InvalidArgument(
+                    f"port '{port}' is already in use by manager '{name}'; "
+                    "publish another one, or this one with mode=host on other nodes"
+                )
+
+
+def _ports(ports: Iterable[pb.PortConfig], mode: pb.PublishMode.ValueType) -> set[_Port]:
+    return {(p.protocol, p.published_port) for p in ports if p.published_port and p.publish_mode == mode}

@@ -1,0 +1,93 @@
+"""Settings of a service that could not be carried out, although earlier versions stored them.
+
+They are refused where they are new. A service that has one already can still be changed and rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_fact
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.tasktemplates import context_for, expand
+from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
+from swarmlet.transport.addresses import is_ip_address
+
+HOSTNAME_BYTES_MAX = 64
+"""The kernel's limit."""
+_ID = "x" * 25
+
+
+def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) -> None:
+    """Raises InvalidArgument for the first such setting that the `current` spec does not have."""
+    known = set() if current is None else set(_refusals(current))
+    for reason in _refusals(spec):
+        if reason not in known:
+            raise InvalidArgument(reason)
+    generic = spec.task_template.resources.reservations.generic_resources
+    if current is None or generic != current.task_template.resources.reservations.generic_resources:
+        for asked in (resource.discrete for resource in generic):
+            # A negative reservation would add to what a node has.
+            if asked.value < 0:
+                raise InvalidArgument(
+                    f"invalid generic-resource value {asked.kind}={asked.value}: Must be at least 0"
+                )
+
+
+def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
+    task, container = spec.task_template, spec.task_template.container_spec
+    yield from _of_hostname(spec)
+    yield from _of_resources(task.resources)
+    yield from _of_profiles(container.privileges)
+    for server in container.dns_config.nameservers:
+        if not is_ip_address(server):
+            yield f"invalid DNS server {server!r}: Must be an IP address"
+    for preference in task.placement.preferences:
+        if node_fact(pb.Node(), key := preference.spread.spread_descriptor) is None:
+            yield f"invalid placement preference {key!r}: spread over a key such as node.labels.zone"
+    for config in container.configs:
+        if config.HasField("runtime"):
+            yield f"config {config.config_name} needs a file as its target: only Windows has runtime configs"
+    for mount in container.mounts:
+        kind = word_of(pb.MountType, mount.type)
+        for owner in ("bind", "volume", "tmpfs"):
+            if owner != kind and getattr(mount, f"{owner}_options").ByteSize():
+                yield f"invalid mount at {mount.target}: {owner} options cannot be used with type {kind}"
+
+
+def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
+    """A template is expanded with the shortest values that a task can have."""
+    hostname = spec.task_template.container_spec.hostname
+    if "{{" in hostname:
+        if len(hostname) > TEMPLATES_CHECKED_MAX:
+            return
+        slot = int(spec.mode.WhichOneof("mode") not in ("global", "global_job"))
+        task = pb.Task(
+            id=_ID, service_id=_ID, node_id=_ID, service_name=spec.name, service_labels=spec.labels, slot=slot
+        )
+        try:
+            hostname = expand(hostname, context_for(task, "x", pb.Platform()), "hostname")
+        except InvalidArgument:
+            return  # It may work with a real node's values.
+    if (size := len(hostname.encode())) > HOSTNAME_BYTES_MAX:
+        yield f"invalid hostname: Must be at most {HOSTNAME_BYTES_MAX} characters, but has {size}"
+
+
+def _of_resources(resources: pb.ResourceRequirements) -> Iterator[str]:
+    if resources.reservations.pids:
+        yield "pids can be limited, but not reserved"
+    if resources.limits.generic_resources:
+        yield "generic resources can be reserved, but not limited"
+
+
+def _of_profiles(privileges: pb.Privileges) -> Iterator[str]:
+    for name, off, mode, has_profile in (
+        ("seccomp", "unconfined", privileges.seccomp.mode, bool(privileges.seccomp.profile)),
+        ("AppArmor", "disabled", privileges.apparmor.mode, bool(privileges.apparmor.profile)),
+    ):
+        if mode not in ("", "default", off, "custom"):
+            yield f"invalid {name} mode {mode!r}: Must be default, {off} or custom"
+        elif has_profile != (mode == "custom"):
+            yield f"invalid {name} options: the mode custom and a profile must be given together"

@@ -1,0 +1,147 @@
+"""Logins: by a link that works once, by an access token, or by another manager's pass.
+
+There are no passwords, and no initial account that the first visitor could claim. A link's session
+lives in this process. A token is looked up for each request, on any manager, so that removing it logs
+its user out at once. "Cookie" here means the credential in it, which `cookies` encrypts.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
+from swarmlet.control.frontend import Node
+from swarmlet.control.interface import CallOptions
+from swarmlet.dashboard import handoff_tokens as passes
+from swarmlet.dashboard.handoff_tokens import GetKey, Pass
+
+LINK_SECONDS: Final = 300
+SESSION_SECONDS: Final = 12 * 3600
+LINKS_MAX: Final = 100
+"""The maximum number of stored links and sessions; the oldest are dropped first."""
+SECRET_LENGTH_MAX: Final = 256
+REFUSED: Final = (
+    "This link or token does not let you in: a link works once and for five minutes, and a token until it "
+    'expires or is removed. Run "swarmlet dashboard" on a manager for a new link.'
+)
+
+
+@dataclass(frozen=True)
+class _Entry:
+    access: pb.AccessToken
+    ends: float
+    token: bytes = b""
+    """The digest of the access token that the session depends on."""
+
+
+class Doorkeeper:
+    def __init__(self, node: Node, shared_key: GetKey = bytes) -> None:
+        """`shared_key` is one that all managers have and nobody else."""
+        self._node = node
+        self._shared_key = shared_key
+        self._ended: dict[str, float] = {}
+        """Sessions and passes that were ended early, and when they would have expired."""
+        self._links: dict[bytes, _Entry] = {}
+        self._sessions: dict[bytes, _Entry] = {}
+
+    def link(self, access: pb.AccessToken) -> str:
+        """Returns a secret that `enter` accepts once."""
+        return _remember(self._links, access, LINK_SECONDS)
+
+    async def enter(self, secret: str) -> str:
+        """Checks a secret and returns the cookie for its user. Raises Unauthenticated."""
+        found = passes.read(secret, self._shared_key())
+        if found is not None:
+            return await self._continue(found)
+        if not 0 < len(secret) <= SECRET_LENGTH_MAX:
+            raise Unauthenticated(REFUSED)
+        entry = self._links.pop(_digest(secret), None)
+        if entry is not None and entry.ends > time.monotonic():
+            return _remember(self._sessions, entry.access, SESSION_SECONDS)
+        if entry is None and await self._token(_digest(secret)) is not None:
+            self._ended.pop(_digest(secret).hex(), None)
+            return secret
+        raise Unauthenticated(REFUSED)
+
+    async def leave(self, cookie: str) -> None:
+        if await self.who(cookie) is None:
+            # Only valid cookies take up memory.
+            return
+        self._sessions.pop(_digest(cookie), None)
+        self._end(_digest(cookie).hex(), time.time() + passes.PASS_SECONDS)
+
+    async def pass_on(self, cookie: str) -> str:
+        """A pass that logs the cookie's user in at other managers; empty if none can be made."""
+        access, key, digest = await self.who(cookie), self._shared_key(), _digest(cookie)
+        if access is None or not key:
+            return ""
+        entry = self._sessions.get(digest)
+        seconds = SESSION_SECONDS if entry is None else entry.ends - time.monotonic()
+        token = digest if entry is None else entry.token
+        found = Pass(
+            name=access.name,
+            role=access.role,
+            shell=access.shell,
+            session_ends=time.time() + seconds,
+            session=(token or digest).hex(),
+            is_token=bool(token),
+        )
+        return passes.write(found, key)
+
+    async def _continue(self, found: Pass) -> str:
+        """Another manager's session goes on here, for as long as it would have there."""
+        if found.number in self._ended or found.session in self._ended:
+            raise Unauthenticated(REFUSED)
+        self._end(found.number, found.ends)
+        token = bytes.fromhex(found.session) if found.is_token else b""
+        if token and await self._token(token) is None:
+            raise Unauthenticated(REFUSED)
+        access = pb.AccessToken(name=found.name, role=found.role, shell=found.shell)
+        return _remember(self._sessions, access, found.session_ends - time.time(), token)
+
+    def _end(self, what: str, until: float) -> None:
+        now = time.time()
+        self._ended = {known: ends for known, ends in self._ended.items() if ends > now} | {what: until}
+
+    async def who(self, cookie: str) -> pb.AccessToken | None:
+        """The permissions of the cookie's user; None if the cookie is not, or no longer, valid."""
+        if not 0 < len(cookie) <= SECRET_LENGTH_MAX:
+            return None
+        entry = self._sessions.get(_digest(cookie))
+        if entry is None:
+            return await self._token(_digest(cookie))
+        if entry.ends <= time.monotonic():
+            return None
+        return await self._token(entry.token) if entry.token else entry.access
+
+    async def _token(self, digest: bytes) -> pb.AccessToken | None:
+        # Also when there is no majority: that is when the pages are needed.
+        control = self._node.control(CallOptions(may_be_stale=True))
+        try:
+            return (await control.get_access_token(pb.GetAccessTokenRequest(digest=digest))).token
+        except NotFound:
+            return None
+        except SwarmletError as error:
+            raise Unauthenticated(f"This node cannot look up access tokens: {error.message}") from error
+
+
+def _digest(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode(errors="replace")).digest()
+
+
+def _remember(
+    entries: dict[bytes, _Entry], access: pb.AccessToken, seconds: float, token: bytes = b""
+) -> str:
+    now = time.monotonic()
+    for known in [known for known, entry in entries.items() if entry.ends <= now]:
+        del entries[known]
+    while len(entries) >= LINKS_MAX:
+        del entries[next(iter(entries))]
+    secret = secrets.token_urlsafe(32)
+    entries[_digest(secret)] = _Entry(access, now + seconds, token)
+    return secret

@@ -1,0 +1,72 @@
+"""Checks that every request must pass first, and headers that every answer has."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
+from urllib.parse import urlsplit
+
+from aiohttp import web
+from aiohttp.typedefs import Middleware
+
+from swarmlet.transport.addresses import is_ip_address
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
+SHELL_POLICY: Final = POLICY.replace("style-src 'self'", "style-src 'self' 'unsafe-inline'")
+"""The terminal writes its own styles. No other page has it."""
+
+_HEADERS: Final = {
+    "Server": "Swarmlet",
+    "Content-Security-Policy": POLICY,
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+
+
+def guard(names: Collection[str]) -> Middleware:
+    """Accepts requests for an address or one of the names; changes only from the dashboard's own pages.
+
+    A site that points its own name to this address (DNS rebinding) would request that name.
+    """
+    known = {"localhost", *(name.lower() for name in names)}
+
+    @web.middleware
+    async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
+        host = _host_of(request.host)
+        if host not in known and not is_ip_address(host):
+            return web.Response(
+                status=421,
+                text=f"The dashboard does not know the name {host!r}: use the address, or start the daemon "
+                "with --dashboard-name\n",
+            )
+        changes = request.method not in ("GET", "HEAD")
+        if (changes or "Upgrade" in request.headers) and not _is_same_origin(request):
+            return web.Response(status=403, text="Only the dashboard's own pages may ask for this\n")
+        return await handler(request)
+
+    return guarded
+
+
+async def sign(_: web.Request, response: web.StreamResponse) -> None:
+    for name, value in _HEADERS.items():
+        response.headers.setdefault(name, value)
+
+
+def _host_of(authority: str) -> str:
+    try:
+        return (urlsplit(f"//{authority}").hostname or "").rstrip(".")
+    except ValueError:
+        return ""
+
+
+def _is_same_origin(request: web.Request) -> bool:
+    """Whether the page that asks came from here. Browsers always say where it came from."""
+    return urlsplit(request.headers.get("Origin", "")).netloc.lower() == request.host.lower() != ""

@@ -1,0 +1,98 @@
+"""The context of a request: the daemon, the user who is logged in, and the user's permissions."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from aiohttp import web
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, Unauthenticated
+from swarmlet.control.frontend import Node
+from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.control.resources.access import PermittedControl, require_operator
+from swarmlet.dashboard.assets import Assets
+from swarmlet.dashboard.auth import REFUSED, Doorkeeper
+from swarmlet.dashboard.cookies import credential_of
+from swarmlet.dashboard.feed import Feed
+from swarmlet.dashboard.usage import Uses
+from swarmlet.dashboard.worker import Worker
+from swarmlet.util.task_set import Background
+
+BODY_BYTES_MAX: Final = 2 * 1024 * 1024
+SMALL_BODY_BYTES_MAX: Final = 16 * 1024
+"""For all but operators: parsing a large body can block the event loop."""
+
+
+@dataclass(frozen=True)
+class Parts:
+    """What all requests share."""
+
+    node: Node
+    doorkeeper: Doorkeeper
+    assets: Assets
+    feed: Feed
+    uses: Uses
+    tabs: set[web.WebSocketResponse] = field(default_factory=set)
+    """All open tabs' connections, closed when the daemon stops."""
+    at_work: Background = field(default_factory=Background)
+    """Changes that are being made."""
+    worker: Worker = field(default_factory=Worker)
+
+
+PARTS: Final = web.AppKey("parts", Parts)
+
+
+async def access_of(request: web.Request) -> pb.AccessToken:
+    """The user's permissions. Raises Unauthenticated."""
+    access = await request.app[PARTS].doorkeeper.who(credential_of(request))
+    if access is None:
+        raise Unauthenticated(REFUSED)
+    return access
+
+
+async def pass_of(request: web.Request) -> str:
+    """A pass that logs the user in at other managers; empty if none can be made. Raises Unauthenticated."""
+    return await request.app[PARTS].doorkeeper.pass_on(credential_of(request))
+
+
+async def control_of(request: web.Request, options: CallOptions = CallOptions()) -> ControlInterface:
+    """Control, limited to the user's permissions. Raises Unauthenticated."""
+    return PermittedControl(request.app[PARTS].node.control(options), await access_of(request))
+
+
+async def body_of(request: web.Request, access: pb.AccessToken | None = None) -> dict[str, Any]:
+    """The request's JSON object; `access` is the user's, if logged in. Raises SwarmletError."""
+    if request.content_type != "application/json":
+        # What a form of another site can send has another type.
+        raise InvalidArgument("expected a JSON document")
+    body = await request.read()
+    if len(body) > SMALL_BODY_BYTES_MAX:
+        if access is None:
+            raise InvalidArgument(f"the request is larger than {SMALL_BODY_BYTES_MAX} bytes")
+        require_operator(access)
+    try:
+        found = json.loads(body)
+    except (ValueError, RecursionError):
+        found = None
+    if not isinstance(found, dict):
+        raise InvalidArgument("expected a JSON object")
+    return found
+
+
+def text_in(body: dict[str, Any], key: str, *, length_max: int = 4096) -> str:
+    """Raises InvalidArgument for another type, or a text that is too long."""
+    value = body.get(key, "")
+    if not isinstance(value, str) or len(value) > length_max:
+        raise InvalidArgument(f"{key}: expected a text of up to {length_max} characters")
+    return value
+
+
+def number_in(body: dict[str, Any], key: str, *, least: int = 0, most: int = 2**31) -> int:
+    """Raises InvalidArgument for anything but a whole number within the limits."""
+    value = body.get(key)
+    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
+        raise InvalidArgument(f"{key}: expected a whole number from {least} to {most}")
+    return value

@@ -1,0 +1,79 @@
+"""The resource usage of tasks, requested from the nodes once for all tabs that show it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import aclosing
+from typing import Any, Final
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.control.frontend import Node
+from swarmlet.dashboard.shared_poller import WhileWanted
+
+_RETRY_SECONDS: Final = 2.0
+_OLD_SECONDS: Final = 10.0
+"""Nodes that have not answered for this long are left out."""
+_LINGER_SECONDS: Final = 5.0
+
+log = structlog.get_logger(__name__)
+
+
+class Uses(WhileWanted):
+    """Use `wanted` while a tab shows the figures."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(_LINGER_SECONDS)
+        self._node = node
+        self._known: dict[str, tuple[float, list[pb.TaskStats]]] = {}
+
+    def sums(self) -> dict[str, Any]:
+        """By service and node: percent of one processor, and bytes of memory."""
+        services: dict[str, list[float]] = defaultdict(lambda: [0, 0])
+        nodes: dict[str, list[float]] = {}
+        for node_id, tasks in self._fresh():
+            whole = nodes[node_id] = [0, 0]
+            for task in tasks:
+                for sums in (whole, services[task.service_id]):
+                    sums[0] = round(sums[0] + task.cpu_percent, 1)
+                    sums[1] += task.memory_bytes
+        return {"services": services, "nodes": nodes}
+
+    def tasks_of(self, object_id: str) -> dict[str, list[float]]:
+        """For each task of a service or node: also the memory limit, and bytes received and sent."""
+        return {
+            task.task_id: [
+                round(task.cpu_percent, 1),
+                task.memory_bytes,
+                task.memory_limit_bytes,
+                task.received_bytes,
+                task.sent_bytes,
+            ]
+            for node_id, tasks in self._fresh()
+            for task in tasks
+            if object_id in (node_id, task.service_id)
+        }
+
+    def _fresh(self) -> Iterator[tuple[str, list[pb.TaskStats]]]:
+        now = time.monotonic()
+        return ((node, tasks) for node, (at, tasks) in self._known.items() if now - at < _OLD_SECONDS)
+
+    def _forget(self) -> None:
+        self._known.clear()
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                asked = pb.ServiceStatsRequest(follow=True)
+                async with aclosing(self._node.control().service_stats(asked)) as responses:
+                    async for response in responses:
+                        if response.stats.node_id:
+                            self._known[response.stats.node_id] = time.monotonic(), list(response.stats.tasks)
+            except SwarmletError as error:
+                log.debug("cannot read the resource usage of tasks", reason=error.message)
+            await asyncio.sleep(_RETRY_SECONDS)

@@ -1,0 +1,267 @@
+"""The one connection of an open tab: the feed, and other streams that its page requests.
+
+A page sends {"do": "logs" | "events" | "use", "id": N, ...} and gets messages with that id until it
+sends {"do": "stop", "id": N} or receives the last one, which has "end". Each stream waits for the
+tab by itself and holds no more than a few thousand lines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+import structlog
+from aiohttp import WSCloseCode, WSMsgType, web
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.frontend import followed_logs
+from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.control.resources.access import PermittedControl
+from swarmlet.dashboard.handoff_tokens import PASS_SECONDS
+from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
+from swarmlet.dashboard.rows import Row, seconds
+from swarmlet.dashboard.view_model import dumps
+from swarmlet.util.task_set import cancel
+
+STREAMS_MAX: Final = 10_000
+LOGS_AT_ONCE: Final = 16
+"""Others wait: the overview asks for the last lines of every service that fails."""
+MESSAGE_BYTES_MAX: Final = 16 * 1024
+LINES_WAITING_MAX: Final = 5_000
+"""Waiting lines of a log; a tab that reads too slowly is told how many older ones were dropped."""
+LETTERS_WAITING_MAX: Final = 4 * 1024 * 1024
+LINES_AT_ONCE: Final = 1_000
+LINE_LENGTH_MAX: Final = 16 * 1024
+_COMBINED_SECONDS: Final = 0.1
+_USE_SECONDS: Final = 2.0
+_BEAT_SECONDS: Final = 20.0
+_CHECK_SECONDS: Final = 10.0
+LOGGED_OUT: Final = 4401
+"""The code with which a connection is closed after its token was removed."""
+
+log = structlog.get_logger(__name__)
+
+Messages = AsyncGenerator[Row, None]
+
+
+async def serve(request: web.Request) -> web.WebSocketResponse:
+    access = await access_of(request)
+    socket = web.WebSocketResponse(heartbeat=_BEAT_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False)
+    await socket.prepare(request)
+    tab = _Tab(request, socket, access)
+    request.app[PARTS].tabs.add(socket)
+    try:
+        await tab.run()
+    finally:
+        request.app[PARTS].tabs.discard(socket)
+    return socket
+
+
+class _Tab:
+    def __init__(self, request: web.Request, socket: web.WebSocketResponse, access: pb.AccessToken) -> None:
+        self._request = request
+        self._socket = socket
+        self._access = access
+        self._streams: dict[int, asyncio.Task[None]] = {}
+        self._logs_at_once = asyncio.Semaphore(LOGS_AT_ONCE)
+
+    async def run(self) -> None:
+        feeding = asyncio.create_task(self._feed())
+        checking = asyncio.create_task(self._check())
+        try:
+            async for message in self._socket:
+                try:
+                    self._take(message.data if message.type is WSMsgType.TEXT else "")
+                except (ValueError, KeyError, SwarmletError):
+                    # Only our own pages speak here.
+                    await self._socket.close(code=WSCloseCode.POLICY_VIOLATION)
+        finally:
+            await cancel(feeding, checking, *self._streams.values())
+
+    def _control(self, options: CallOptions = CallOptions()) -> ControlInterface:
+        return PermittedControl(self._request.app[PARTS].node.control(options), self._access)
+
+    async def _feed(self) -> None:
+        frames = self._request.app[PARTS].feed.frames(self._request.query.get("mark", ""))
+        try:
+            async with aclosing(frames):
+                async for frame in frames:
+                    if isinstance(frame, str):
+                        await self._socket.send_str(frame)
+                    else:
+                        await self._socket.send_bytes(frame)
+        except ConnectionError:
+            pass
+
+    async def _check(self) -> None:
+        """A tab does not outlive the right to it; and has a pass for the case that this manager is lost."""
+        passed_at = -math.inf
+        while True:
+            try:
+                await access_of(self._request)
+                if time.monotonic() - passed_at > PASS_SECONDS / 2:
+                    passed_at = time.monotonic()
+                    if text := await pass_of(self._request):
+                        await self._socket.send_str(dumps({"pass": text}))
+            except Unauthenticated:
+                await self._socket.close(code=LOGGED_OUT)
+                return
+            except ConnectionError:
+                return
+            await asyncio.sleep(_CHECK_SECONDS)
+
+    def _take(self, text: str) -> None:
+        """Raises ValueError, KeyError or InvalidArgument for what makes no sense."""
+        asked = json.loads(text)
+        if not isinstance(asked, dict):
+            raise InvalidArgument("expected a JSON object")
+        number = number_in(asked, "id")
+        running = self._streams.pop(number, None)
+        if running is not None:
+            running.cancel()
+        if asked["do"] == "stop":
+            return
+        if len(self._streams) >= STREAMS_MAX:
+            raise InvalidArgument("too many streams")
+        begin: Mapping[str, Callable[[Row], Messages]] = {
+            "logs": self._logs,
+            "events": self._events,
+            "use": self._use,
+        }
+        task = asyncio.create_task(self._send(number, begin[asked["do"]](asked)))
+        self._streams[number] = task
+        task.add_done_callback(lambda done: self._forget(number, done))
+
+    def _forget(self, number: int, task: asyncio.Task[None]) -> None:
+        if self._streams.get(number) is task:
+            del self._streams[number]
+
+    async def _send(self, number: int, messages: Messages) -> None:
+        last: Row = {"end": True}
+        try:
+            async with aclosing(messages):
+                async for message in messages:
+                    await self._socket.send_str(dumps({"id": number, **message}))
+        except SwarmletError as error:
+            last["error"] = error.message
+        except ConnectionError:
+            return
+        except Exception:
+            log.exception("a page's stream failed")
+            last["error"] = "internal error; see the daemon's log"
+        with suppress(ConnectionError):
+            await self._socket.send_str(dumps({"id": number, **last}))
+
+    # ---- what pages ask for
+
+    async def _logs(self, asked: Row) -> Messages:
+        request = logs_request(asked)
+        async with (
+            self._logs_at_once,
+            aclosing(_newest_lines(followed_logs(self._control, request))) as batches,
+        ):
+            async for batch in batches:
+                yield batch
+
+    async def _events(self, asked: Row) -> Messages:
+        request = pb.EventsRequest()
+        request.since.FromSeconds(number_in(asked, "since", most=2**40))
+        options = CallOptions(may_be_stale=True)
+        async with aclosing(self._control(options).events(request)) as responses:
+            async for response in responses:
+                yield {
+                    "events": [_event_row(event) for event in response.events],
+                    "warnings": [*response.warnings],
+                }
+
+    async def _use(self, asked: Row) -> Messages:
+        uses, object_id = self._request.app[PARTS].uses, text_in(asked, "of")
+        with uses.wanted():
+            # Nodes answer once a second.
+            pause = _COMBINED_SECONDS
+            while True:
+                await asyncio.sleep(pause)
+                found = {**uses.sums(), "tasks": uses.tasks_of(object_id) if object_id else {}}
+                pause = _USE_SECONDS if found["nodes"] else 10 * _COMBINED_SECONDS
+                yield {"use": found, "at": round(time.time(), 1)}
+
+
+def logs_request(asked: Mapping[str, Any]) -> pb.ServiceLogsRequest:
+    """Raises InvalidArgument."""
+    found = dict(asked)
+    stack = text_in(found, "stack")
+    options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(found, "tail", least=-1))
+    options.follow = bool(found.get("follow"))
+    if found.get("since"):
+        options.since.FromSeconds(number_in(found, "since", most=2**40))
+    if stack:
+        return pb.ServiceLogsRequest(service_label=f"{STACK_LABEL}={stack}", options=options)
+    return pb.ServiceLogsRequest(reference=text_in(found, "of"), options=options)
+
+
+async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Messages:
+    """Lines as they come, in batches; of more than are taken the newest, and how many are missing."""
+    waiting: deque[list[Any]] = deque()
+    warnings: list[str] = []
+    left_out = letters = 0
+    news = asyncio.Event()
+
+    async def read() -> None:
+        nonlocal left_out, letters
+        try:
+            async for response in responses:
+                for row in map(line_row, response.lines):
+                    waiting.append(row)
+                    letters += len(row[3])
+                while len(waiting) > LINES_WAITING_MAX or letters > LETTERS_WAITING_MAX:
+                    letters -= len(waiting.popleft()[3])
+                    left_out += 1
+                warnings.extend(response.warnings)
+                news.set()
+        finally:
+            news.set()
+
+    reading = asyncio.create_task(read())
+    try:
+        while not reading.done() or waiting or warnings or left_out:
+            await news.wait()
+            await asyncio.sleep(0 if reading.done() else _COMBINED_SECONDS)
+            news.clear()
+            lines = [waiting.popleft() for _ in range(min(LINES_AT_ONCE, len(waiting)))]
+            letters -= sum(len(line[3]) for line in lines)
+            said, missing = warnings[:], left_out
+            warnings.clear()
+            left_out = 0
+            if waiting or reading.done():
+                news.set()
+            if lines or said or missing:
+                yield {"lines": lines, "warnings": said, "missing": missing}
+        await reading
+    finally:
+        await cancel(reading)
+
+
+def line_row(line: pb.LogLine) -> list[Any]:
+    text = line.data[:LINE_LENGTH_MAX].decode(errors="replace")
+    if len(line.data) > LINE_LENGTH_MAX:
+        text += f" … {len(line.data) - LINE_LENGTH_MAX} more bytes"
+    return [seconds(line.timestamp), line.task_id, int(line.stream == pb.LOG_STREAM_STDERR), text]
+
+
+def _event_row(event: pb.Event) -> Row:
+    return {
+        "type": event.type,
+        "action": event.action,
+        "id": event.actor_id,
+        "at": seconds(event.time),
+        "index": event.index,
+        "facts": dict(event.attributes),
+    }

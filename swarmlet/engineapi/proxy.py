@@ -1,0 +1,157 @@
+"""Passes requests to the engine, and its answers back, as they arrive.
+
+Data is read from one side only as fast as the other takes it, and a client that disconnects ends
+its request. Connections that stop being HTTP (`docker exec`, `attach`, BuildKit's sessions) then
+carry bytes both ways, even after one side has closed its direction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import aiohttp
+from aiohttp import hdrs, web
+from aiohttp.web_protocol import RequestHandler
+
+from swarmlet.engineapi.engine import Engine, engine_of, engine_or_none
+from swarmlet.engineapi.responses import Over, refusal
+from swarmlet.engineapi.versions import bare_path, version_asked
+from swarmlet.util.task_set import cancel
+
+HIJACK_BUFFER_BYTES: Final = 64 * 1024
+_OF_A_CONNECTION: Final = frozenset(
+    name.lower()
+    for name in (
+        *(hdrs.HOST, hdrs.CONNECTION, hdrs.KEEP_ALIVE, hdrs.TE, hdrs.TRAILER, hdrs.TRANSFER_ENCODING),
+        *(hdrs.UPGRADE, hdrs.EXPECT, hdrs.PROXY_AUTHENTICATE, hdrs.PROXY_AUTHORIZATION),
+    )
+)
+_OF_THE_SWARM: Final = frozenset(("configs", "nodes", "secrets", "services", "swarm", "tasks"))
+_OF_ENGINES: Final = frozenset(
+    "auth build commit containers exec grpc images networks plugins session system volumes".split()  # noqa: SIM905
+)
+_HIJACKING = re.compile(r"/(containers/[^/]+/attach|exec/[^/]+/start)")
+"""Also for clients that do not ask for an upgrade."""
+
+
+async def ask_engine(request: web.Request) -> web.StreamResponse:
+    """For every request that nothing else here answers. A node without an engine refuses it."""
+    noun = request.match_info["path"].strip("/").partition("/")[0]
+    if noun in _OF_THE_SWARM or (noun not in _OF_ENGINES and engine_or_none(request) is None):
+        return refusal(404, "page not found")
+    return await pass_on(request, engine_of(request, noun))
+
+
+async def pass_on(
+    request: web.Request,
+    engine: Engine,
+    body: bytes | None = None,
+    path: str = "",
+    edit: Callable[[bytes], Awaitable[bytes]] | None = None,
+) -> web.StreamResponse:
+    """Passes the request to the engine and the answer back; `body` and `path` replace the client's if given.
+
+    `edit` changes the whole answer, so it is not for streams.
+    """
+    target = await engine.target(path or request.rel_url.raw_path_qs, version_asked(request))
+    if hdrs.UPGRADE in request.headers or (
+        request.method == "POST" and _HIJACKING.fullmatch(bare_path(request.path))
+    ):
+        return await _hijack(request, engine, target)
+    headers = [(name, value) for name, value in request.headers.items() if _is_of_the_message(name)]
+    if body is not None:
+        headers = [(name, value) for name, value in headers if name.lower() != "content-length"]
+    data = body if body is not None else request.content if request.body_exists else None
+    async with engine.request(request.method, target, headers=headers, data=data) as asked:
+        answer = web.StreamResponse(status=asked.status, reason=asked.reason)
+        for name, value in asked.headers.items():
+            if _is_of_the_message(name):
+                answer.headers.add(name, value)
+        try:
+            if edit is not None and asked.ok:
+                edited = await edit(await asked.read())
+                answer.content_length = len(edited)
+                await answer.prepare(request)
+                await answer.write(edited)
+            else:
+                await answer.prepare(request)
+                async for chunk in asked.content.iter_any():
+                    await answer.write(chunk)
+        except aiohttp.ClientError:
+            # Half an answer: the client must not take it for a whole one.
+            if request.transport is not None:
+                request.transport.abort()
+            return Over()
+        await answer.write_eof()
+    return answer
+
+
+def _is_of_the_message(name: str) -> bool:
+    return name.lower() not in _OF_A_CONNECTION
+
+
+async def _hijack(request: web.Request, engine: Engine, target: str) -> web.StreamResponse:
+    """Gives the client's connection to the engine, whatever that says, until its end."""
+    body = await request.read()
+    engine_reader, engine_writer = await engine.upgrade(
+        request.method, target, _upgrade_headers(request), body
+    )
+    try:
+        client_reader, client_writer = _take_over(request)
+        to_engine = asyncio.ensure_future(_carry(client_reader, engine_writer))
+        try:
+            await _carry(engine_reader, client_writer)
+        finally:
+            await cancel(to_engine)
+            client_writer.close()
+    finally:
+        engine_writer.close()
+    return Over()
+
+
+def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
+    upgrade = request.headers.get(hdrs.UPGRADE)
+    # The end of the connection ends every answer, since its length is not parsed here.
+    own = [("Connection", "Upgrade, close"), ("Upgrade", upgrade)] if upgrade else [("Connection", "close")]
+    return own + [
+        (name, value)
+        for name, value in request.headers.items()
+        if _is_of_the_message(name) and name.lower() != "content-length"
+    ]
+
+
+class _Hijacked(asyncio.StreamReaderProtocol):
+    """A client's connection after HTTP. The server that it came from hears of its end, and tidies up."""
+
+    def __init__(self, reader: asyncio.StreamReader, former: RequestHandler) -> None:
+        super().__init__(reader)
+        self._former = former
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._former.connection_lost(exc)
+
+
+def _take_over(request: web.Request) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    transport = request.transport
+    if transport is None:
+        raise ConnectionResetError
+    reader = asyncio.StreamReader(limit=HIJACK_BUFFER_BYTES)
+    protocol = _Hijacked(reader, request.protocol)
+    transport.set_protocol(protocol)
+    protocol.connection_made(transport)
+    return reader, asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
+
+
+async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copies until the end of the input, which it passes on, or until either connection is lost."""
+    try:
+        while data := await reader.read(HIJACK_BUFFER_BYTES):
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
+    except OSError:
+        return

@@ -1,0 +1,172 @@
+"""The API over TCP, for clients with a certificate: mutual TLS, like Docker's own `--tlsverify`.
+
+TLS ends here. The event loop's own TLS would close a connection as soon as the client has closed
+its direction, which `docker run -i` does before it reads the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.util.task_set import cancel
+
+HANDSHAKE_SECONDS_MAX: Final = 10.0
+SILENT_SECONDS: Final = 15
+"""Without data for this long the kernel asks whether the client is still there."""
+CHUNK_BYTES: Final = 64 * 1024
+FILES: Final = ("ca.pem", "cert.pem", "key.pem")
+"""As in the directories of certificates that Docker's clients have."""
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+log = structlog.get_logger(__name__)
+
+
+def server_context(directory: Path) -> ssl.SSLContext:
+    """Raises FailedPrecondition for certificates that cannot be used."""
+    authority, certificate, key = (directory / name for name in FILES)
+    for file in (authority, certificate, key):
+        if not file.is_file():
+            raise FailedPrecondition(
+                f"there is no {file}: Docker's clients are served over TCP with {', '.join(FILES)} only"
+            )
+    # create_default_context refuses many private certificates since Python 3.13; the engine takes them.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.verify_mode = ssl.CERT_REQUIRED
+    try:
+        context.load_verify_locations(authority)
+        context.load_cert_chain(certificate, key)
+    except (ssl.SSLError, OSError) as error:
+        raise FailedPrecondition(f"the certificates in {directory} cannot be used: {error}") from error
+    return context
+
+
+class SecuredDoor:
+    """Call `start`, then `stop`. Passes clients' data to connections that `connect` makes."""
+
+    def __init__(self, context: ssl.SSLContext, connect: Callable[[], Awaitable[Streams]]) -> None:
+        self._context = context
+        self._connect = connect
+        self._server: asyncio.Server | None = None
+        self._clients: set[asyncio.Task[None]] = set()
+
+    async def start(self, host: str, port: int) -> None:
+        """Raises FailedPrecondition when it cannot listen at the address."""
+        try:
+            self._server = await asyncio.start_server(self._serve, host, port, limit=CHUNK_BYTES)
+        except OSError as error:
+            raise FailedPrecondition(f"cannot listen on {host}:{port}: {error.strerror or error}") from error
+
+    @property
+    def port(self) -> int:
+        assert self._server is not None
+        return int(self._server.sockets[0].getsockname()[1])
+
+    async def stop(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        await cancel(*self._clients)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._clients.add(task)
+        connection = writer.get_extra_info("socket")
+        # A client that vanishes while it follows a log would never be noticed.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+        try:
+            line = _Line(self._context, reader, writer)
+            async with asyncio.timeout(HANDSHAKE_SECONDS_MAX):
+                await line.shake_hands()
+            await _splice(line, *await self._connect())
+        except (OSError, TimeoutError) as error:
+            # ssl's errors are OSErrors too.
+            log.info("a Docker client over TCP was refused or lost", reason=str(error) or repr(error))
+        finally:
+            self._clients.discard(task)
+            writer.close()
+
+
+async def _splice(line: _Line, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def inwards() -> None:
+        try:
+            while data := await line.read():
+                writer.write(data)
+                await writer.drain()
+            writer.write_eof()
+        except OSError:
+            # That was not the end of a request: nobody waits for the answer any more.
+            writer.close()
+
+    going_in = asyncio.ensure_future(inwards())
+    try:
+        while data := await reader.read(CHUNK_BYTES):
+            await line.write(data)
+        await line.end()
+    finally:
+        await cancel(going_in)
+        writer.close()
+
+
+class _Line:
+    """TLS on a connection, whose two directions end apart."""
+
+    def __init__(
+        self, context: ssl.SSLContext, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._received = ssl.MemoryBIO()
+        self._to_send = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._received, self._to_send, server_side=True)
+
+    async def shake_hands(self) -> None:
+        while True:
+            try:
+                self._tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                await self._receive()
+            finally:
+                # An alert says why not.
+                self._writer.write(self._to_send.read())
+        await self._writer.drain()
+
+    async def read(self) -> bytes:
+        """Nothing once the client has no more to say."""
+        while True:
+            try:
+                return self._tls.read(CHUNK_BYTES)
+            except ssl.SSLWantReadError:
+                await self._receive()
+            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+                return b""
+
+    async def write(self, data: bytes) -> None:
+        self._tls.write(data)
+        self._writer.write(self._to_send.read())
+        await self._writer.drain()
+
+    async def end(self) -> None:
+        try:
+            self._tls.unwrap()
+        except ssl.SSLError:
+            # The client has not said so too, and need not.
+            pass
+        self._writer.write(self._to_send.read())
+        await self._writer.drain()
+
+    async def _receive(self) -> None:
+        self._writer.write(self._to_send.read())
+        data = await self._reader.read(CHUNK_BYTES)
+        self._received.write(data) if data else self._received.write_eof()

@@ -1,0 +1,277 @@
+"""Where the nodes of a lab run: together on this machine, or each on a host of its own.
+
+`Lab` does the same to nodes through both classes. On the machine, a node is a daemon on a loopback
+address, and shares the engine with others; as a host, it has its own namespaces and engine. Neither
+holds state: running processes are found each time by the markers of `layout`. Blocking; `Lab` calls
+them in threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.lab import containers, engines, hosts, images, processes
+from swarmlet.lab import layout as layouts
+from swarmlet.lab import partitions as cuts
+from swarmlet.lab import rootfs as roots
+from swarmlet.lab.hostinit import Service
+from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.runtime.engine_address import engine_url
+
+_CUT_FILE = "cut"
+
+
+class SharedMachine:
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+
+    def prepare(self) -> None:
+        """Creates what all nodes share, if it is missing. Here, that is the machine itself."""
+
+    def engine_url(self, node: NodeLayout) -> str:
+        """The address of the node's engine, if it uses one."""
+        return engine_url()
+
+    def pids(self, node: NodeLayout) -> frozenset[int]:
+        """Every live process of the node."""
+        group = cuts.group_path(self._layout.id, node.name)
+        return processes.marked(node.marker) | (processes.members(group) if group else frozenset())
+
+    def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
+        """Whether all of the node's processes run; `daemons` are the pids of its daemon."""
+        return bool(daemons)
+
+    def spawn(
+        self, node: NodeLayout, command: list[str], environment: Mapping[str, str]
+    ) -> subprocess.Popen[bytes] | None:
+        """Starts the node with this command of its daemon.
+
+        Returns a process that exits if the node fails to start; None if there is no such process.
+        """
+        group = cuts.make_group(self._layout.id, node.name)
+        return processes.spawn(command, log=node.log, environment=environment, group=group)
+
+    def kill(self, node: NodeLayout) -> None:
+        """Power loss: daemon and tasks die at once."""
+        # The daemon first: it must not see its containers die.
+        processes.kill_all(lambda: self.pids(node))
+        if self._has_containers(node):
+            containers.kill(node.node_id)
+
+    def pause(self, node: NodeLayout) -> None:
+        processes.stop_all(lambda: self.pids(node))
+        if self._has_containers(node):
+            containers.pause(node.node_id)
+
+    def resume(self, node: NodeLayout) -> None:
+        if self._has_containers(node):
+            containers.unpause(node.node_id)
+        processes.send(self.pids(node), signal.SIGCONT)
+
+    def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
+        cuts.require_cut()
+        addresses = containers.addresses(node.node_id) if self._has_containers(node) else []
+        index = self._layout.nodes.index(node) + 1
+        cuts.cut(self._layout.id, node.name, index, addresses, daemons)
+
+    def heal(self, node: NodeLayout) -> None:
+        cuts.heal(self._layout.id, node.name)
+
+    def cut_nodes(self) -> frozenset[str]:
+        return cuts.cut_nodes(self._layout.id)
+
+    def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
+        """The command line that runs `command` where the node's daemon runs."""
+        return list(command)
+
+    def _has_containers(self, node: NodeLayout) -> bool:
+        return self._layout.runtime == "docker" and bool(node.node_id)
+
+
+class SeparateHosts:
+    """The same operations as `SharedMachine`, for nodes that are hosts.
+
+    A cut host stays cut while it is off: a file in its directory records the cut.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+
+    def prepare(self) -> None:
+        if not self._switches():
+            environment = {**os.environ, layouts.LAB_VARIABLE: str(self._layout.directory)}
+            environment[layouts.NODE_VARIABLE] = str(self._layout.directory / layouts.SWITCH)
+            hosts.start_switch(
+                environment,
+                log=self._layout.directory / f"{layouts.SWITCH}.log",
+                machine_link=machine_link(self._layout.id),
+                network=str(layouts.network_of_hosts(self._layout)),
+            )
+
+    def engine_url(self, node: NodeLayout) -> str:
+        return self._host(node).engine_url
+
+    def pids(self, node: NodeLayout) -> frozenset[int]:
+        marked = processes.marked(node.marker)
+        # Processes in containers do not have the marker.
+        return marked | processes.descendants(marked)
+
+    def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
+        return bool(daemons) and (
+            not self._has_engines or engines.engine_answers(self._host(node).engine_socket)
+        )
+
+    def spawn(
+        self, node: NodeLayout, command: list[str], environment: Mapping[str, str]
+    ) -> subprocess.Popen[bytes] | None:
+        host = self._host(node)
+        if running := self._first(node):
+            if any(processes.is_stopped(pid) for pid in running):
+                raise FailedPrecondition(
+                    f"{node.name} is paused; `swarmlet lab resume {node.name}` resumes it"
+                )
+            processes.send(running, signal.SIGHUP)
+            if self._has_engines:
+                hosts.await_engine(host)
+            return None
+        processes.remove_groups(host.group)
+        daemon = Service("daemon", command, socket=str(node.socket), log=str(node.log))
+        # In the order of the init scripts. The node's sockets lie in its directory, in place of /run.
+        at = command.index("daemon")
+        opening = [*command[:at], "system", "sockets", *command[at + 1 :]]
+        sockets = Service("sockets", opening, socket="", log=str(node.log))
+        for path in node.directory.glob("swarmlet*.sock*"):
+            path.rmdir() if path.is_dir() else path.unlink()
+        return hosts.boot(
+            host,
+            self._switch(),
+            environment,
+            log=node.log,
+            images=self._layout.directory / images.DIRECTORY,
+            before_engine=[sockets] if self._has_engines else [],
+            services=[daemon],
+            plugged=not (node.directory / _CUT_FILE).exists(),
+            root=roots.prepare(self._layout.root) if self._layout.root else None,
+            engine=self._has_engines,
+        )
+
+    def kill(self, node: NodeLayout) -> None:
+        # Unplugged first: without power, a machine sends nothing, but the kernel would close its connections.
+        for switch in self._switches():
+            hosts.unplug(node.name, switch)
+        hosts.power_off(self._first(node))
+        # Processes that were started on the host from outside, or wait for its end.
+        processes.kill_all(lambda: processes.marked(node.marker))
+        processes.remove_groups(self._host(node).group)
+
+    def pause(self, node: NodeLayout) -> None:
+        processes.stop_all(lambda: self.pids(node))
+
+    def resume(self, node: NodeLayout) -> None:
+        processes.send(self.pids(node), signal.SIGCONT)
+
+    def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
+        (node.directory / _CUT_FILE).touch()
+        if self._first(node):
+            hosts.set_port(self._switch(), node.name, "down")
+
+    def heal(self, node: NodeLayout) -> None:
+        (node.directory / _CUT_FILE).unlink(missing_ok=True)
+        if self._first(node):
+            hosts.set_port(self._switch(), node.name, "up")
+
+    def cut_nodes(self) -> frozenset[str]:
+        return frozenset(node.name for node in self._layout.nodes if (node.directory / _CUT_FILE).exists())
+
+    def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
+        for pid in self._first(node):
+            return hosts.inside(pid, command, root=self._layout.root is not None)
+        raise FailedPrecondition(f"{node.name} is not running; `swarmlet lab start {node.name}` starts it")
+
+    def load_images(self) -> None:
+        """Loads missing images into every running engine. Raises Unavailable with the engines' refusals."""
+        directory = self._layout.directory / images.DIRECTORY
+        errors: list[str] = []
+        for node in self._layout.nodes:
+            host = self._host(node)
+            if self._first(node):
+                found = engines.load_missing(host.engine_socket, directory, host.directory)
+                errors += [f"{node.name}: {error}" for error in found]
+        if errors:
+            raise Unavailable("\n".join(errors))
+
+    @property
+    def _has_engines(self) -> bool:
+        return self._layout.runtime == "docker"
+
+    def _host(self, node: NodeLayout) -> hosts.Host:
+        group = f"{group_prefix(self._layout.id)}{node.name}"
+        return hosts.Host(node.name, node.address, node.directory, group)
+
+    def _first(self, node: NodeLayout) -> frozenset[int]:
+        return hosts.first_processes(processes.marked(node.marker))
+
+    def _switches(self) -> frozenset[int]:
+        return processes.marked(layouts.node_marker(self._layout.directory / layouts.SWITCH))
+
+    def _switch(self) -> int:
+        for pid in self._switches():
+            return pid
+        raise FailedPrecondition(
+            "the lab's switch is gone, and its hosts cannot reach each other; create the lab again"
+        )
+
+
+def runtime_of_hosts(runtime: str, root: Path | None = None) -> str:
+    """The runtime on hosts: containers if the hosts have engines, unless another one is requested.
+
+    Raises InvalidArgument or FailedPrecondition, or the errors of `hosts.require`, when it is not
+    possible.
+    """
+    if runtime not in ("auto", "docker", "process"):
+        raise InvalidArgument(f"unknown runtime {runtime!r}; there are auto, docker and process")
+    hosts.require(engine=root is None and runtime != "process")
+    if root is None:
+        return "process" if runtime == "process" else "docker"
+    has_engine = roots.has_engine(root)
+    if runtime == "docker" and not has_engine:
+        raise FailedPrecondition(
+            f"{root} has no Docker Engine: `chroot {root} apt-get install docker.io iptables` adds one, "
+            "and without --runtime docker tasks are programs"
+        )
+    return "docker" if has_engine and runtime != "process" else "process"
+
+
+def machine_link(lab_id: str) -> str:
+    return f"swl-{lab_id}"
+
+
+def group_prefix(lab_id: str) -> str:
+    """The prefix of the control groups of hosts' containers."""
+    return f"swarmlet-host-{lab_id}-"
+
+
+def clear_hosts(directory: Path) -> None:
+    """Removes all of a lab's hosts, found by markers and names alone."""
+    if os.geteuid() != 0:
+        return
+    lab_id = layouts.lab_id(directory)
+    hosts.remove_link(machine_link(lab_id))
+    hosts.power_off(hosts.first_processes(processes.marked(layouts.lab_marker(directory))))
+    processes.remove_groups(group_prefix(lab_id))
+
+
+def traces_of_hosts(directory: Path) -> list[str]:
+    """Traces of hosts other than processes and the files in the lab's directory."""
+    lab_id = layouts.lab_id(directory)
+    found = [str(group) for group in processes.groups(group_prefix(lab_id))]
+    with contextlib.suppress(OSError):
+        if Path("/sys/class/net", machine_link(lab_id)).exists():
+            found.append(f"interface {machine_link(lab_id)}")
+    return found

@@ -1,0 +1,148 @@
+"""Calls from the leader to agents: sent through a session, answered by a stream that the agent opens.
+
+Agents open all connections. `control` uses `call` through a protocol of its own, since it may not import this
+package. Messages in transit are limited in both directions, so a slow reader slows the writer down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
+from swarmlet.api.ids import new_id
+from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.validation import check_answer
+from swarmlet.util.task_set import cancel
+
+ANSWER_SECONDS = 20.0
+"""How long an agent may take for its first answer, unless the caller gives it more time."""
+WAITING_MAX = 16
+"""Messages in each direction."""
+REFUSAL_LENGTH_MAX = 1_000
+
+
+class AgentCalls:
+    def __init__(self, sessions: Sessions, *, rng: random.Random) -> None:
+        self._sessions = sessions
+        self._rng = rng
+        self._calls: dict[str, _Call] = {}
+
+    async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
+        """See `dispatcher.sessions.Sessions.connected`."""
+        return await self._sessions.connected(node_id, is_patient=is_patient)
+
+    async def call(
+        self,
+        node_id: str,
+        request: pb.AgentCall,
+        inputs: AsyncIterator[pb.ExecInput] | None = None,
+        *,
+        seconds: float = ANSWER_SECONDS,
+    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+        """Yields the agent's answers until the call ends. Closing the generator makes the agent stop.
+
+        Raises Unavailable if the node is not connected, is disconnected during the call, or sends no first
+        answer within `seconds`; FailedPrecondition if the agent refuses the call.
+        """
+        call = _Call(node_id)
+        asked = pb.AgentCall()
+        asked.CopyFrom(request)
+        asked.id = new_id(self._rng)
+        self._calls[asked.id] = call
+        helpers: list[asyncio.Task[None]] = []
+        try:
+            is_there = await self._sessions.connected(node_id)
+            if not is_there or not self._sessions.ask(node_id, pb.ManagerMessage(call=asked)):
+                raise Unavailable("it is not available")
+            helpers.append(asyncio.create_task(self._finish(call)))
+            if inputs is not None:
+                helpers.append(asyncio.create_task(call.feed(inputs)))
+            try:
+                answer = await asyncio.wait_for(call.answers.get(), seconds)
+            except TimeoutError:
+                raise Unavailable(f"it did not answer within {seconds:.0f} s") from None
+            while answer is not None:
+                if answer.HasField("refusal"):
+                    raise FailedPrecondition(answer.refusal[:REFUSAL_LENGTH_MAX])
+                yield answer
+                answer = await call.answers.get()
+            if not call.is_complete:
+                raise Unavailable("it was disconnected")
+        finally:
+            del self._calls[asked.id]
+            call.ended.set()
+            if not call.is_complete:
+                closing = pb.AgentCall(id=asked.id, close=True)
+                self._sessions.ask(node_id, pb.ManagerMessage(call=closing))
+            await cancel(*helpers)
+
+    async def answer(
+        self, node_id: str, answers: AsyncIterator[pb.AgentAnswer]
+    ) -> AsyncGenerator[pb.ExecInput, None]:
+        """The agent's side of a call: takes its answers and yields the caller's input, until the call ends.
+
+        Raises NotFound if no call is waiting for the answer, InvalidArgument if an answer is too large.
+        """
+        first = await anext(answers, None)
+        call = self._calls.get(first.call_id) if first is not None else None
+        if first is None or call is None or call.node_id != node_id or call.is_answered:
+            raise NotFound("no call is waiting for this answer")
+        call.is_answered = True
+        taking = asyncio.create_task(call.take(first, answers))
+        ended = asyncio.create_task(call.ended.wait())
+        try:
+            while True:
+                told = asyncio.create_task(call.inputs.get())
+                try:
+                    waits: list[asyncio.Future[Any]] = [told, taking, ended]
+                    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    told.cancel()
+                if taking.done():
+                    taking.result()
+                if taking.done() or ended.done():
+                    return
+                yield told.result()
+        finally:
+            call.is_over.set()
+            await cancel(taking, ended)
+
+    async def _finish(self, call: _Call) -> None:
+        """Tells the caller when nothing more will come."""
+        lost = asyncio.create_task(self._sessions.disconnected(call.node_id))
+        over = asyncio.create_task(call.is_over.wait())
+        try:
+            await asyncio.wait([lost, over], return_when=asyncio.FIRST_COMPLETED)
+            await call.answers.put(None)
+        finally:
+            lost.cancel()
+            over.cancel()
+
+
+class _Call:
+    def __init__(self, node_id: str) -> None:
+        self.node_id = node_id
+        self.answers: asyncio.Queue[pb.AgentAnswer | None] = asyncio.Queue(WAITING_MAX)
+        self.inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(WAITING_MAX)
+        self.ended = asyncio.Event()
+        """The caller wants no more."""
+        self.is_over = asyncio.Event()
+        """The agent's stream has ended."""
+        self.is_answered = self.is_complete = False
+
+    async def feed(self, inputs: AsyncIterator[pb.ExecInput]) -> None:
+        async for message in inputs:
+            await self.inputs.put(message)
+
+    async def take(self, first: pb.AgentAnswer, others: AsyncIterator[pb.AgentAnswer]) -> None:
+        """Raises InvalidArgument."""
+        check_answer(first)
+        await self.answers.put(first)
+        async for answer in others:
+            check_answer(answer)
+            await self.answers.put(answer)
+        self.is_complete = True

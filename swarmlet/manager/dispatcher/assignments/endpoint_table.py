@@ -1,0 +1,231 @@
+"""The endpoint table: which tasks serve published ports and networks. Each node gets the part that it needs.
+
+Kept by the dispatcher, with one entry per service that publishes ingress ports or is on an overlay, and one
+per guest (see `assignments.standalone_containers`). Only entries that may have changed are computed again.
+`refresh` returns the tasks that have left the table, because their shutdown has to wait. What many nodes are
+sent is serialised once, see `assignments.broadcast_log`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping
+
+from swarmlet.api import pb
+from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.manager.dispatcher.assignments.broadcast_log import SharedNews, part
+from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_of, endpoints_of, is_ingress
+from swarmlet.store.tables import Tables
+
+CHANGES_MAX = 32
+"""Remembered per entry; a node that has missed more of them is sent the whole entry."""
+
+
+class ClusterEndpointTable:
+    """The whole table, as last computed; a node keeps its part as an `EndpointTable`.
+
+    `revision` rises with every change. Methods that return bytes return serialised parts of a ManagerMessage.
+    """
+
+    def __init__(self) -> None:
+        # Not 0, which stands for a node that has confirmed nothing: even an empty table is news to it.
+        self.revision = 1
+        self._entries: dict[str, _Entry] = {}
+        self._services_on: dict[str, dict[str, None]] = {}
+        self._for_all = SharedNews(self._tell_to_all, lambda digest: pb.Assignments(services_digest=digest))
+
+    @property
+    def service_ids(self) -> Collection[str]:
+        return self._entries.keys()
+
+    def is_active(self, task: pb.Task) -> bool:
+        """Whether nodes may have been told to send new connections to the task."""
+        entry = self._entries.get(task.service_id)
+        return entry is not None and _is_active(entry.endpoints.get(task.id))
+
+    def is_for_all(self, service_id: str) -> bool:
+        """Whether every node is told of the service, because it publishes ports."""
+        entry = self._entries.get(service_id)
+        return entry is not None and entry.networks is None
+
+    def networks_of(self, service_id: str) -> Collection[str]:
+        """Nodes on one of these networks are told of the service. Empty if all nodes are told of it."""
+        entry = self._entries.get(service_id)
+        return () if entry is None or entry.networks is None else entry.networks
+
+    def is_near(self, view: Tables, service_id: str, node_id: str) -> bool:
+        """Whether the node is on a network of the service. False if all nodes are told of the service."""
+        return any(guests.is_on(view, node_id, network_id) for network_id in self.networks_of(service_id))
+
+    def services_on(self, network_id: str) -> Collection[str]:
+        """The services on the network, without those that all nodes are told of."""
+        return self._services_on.get(network_id, {}).keys()
+
+    # ---- what nodes are told
+
+    def everything_for_all(self) -> bytes:
+        return self._for_all.everything(
+            lambda: [entry.whole() for entry in self._entries.values() if entry.networks is None]
+        )
+
+    def kept_by(self, digest: bytes) -> bytes | None:
+        """Tells an agent with this digest to keep its entries. None: it must be sent everything."""
+        return self._for_all.kept_by(
+            digest, lambda: pb.Assignments(kept_service_ids=filter(self.is_for_all, self._entries))
+        )
+
+    def news_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
+        """Changes since `revision` to services that all nodes are told of. None: too long ago.
+
+        `takes_changes` says whether the node understands ServiceEndpointsChange.
+        """
+        return self._for_all.since(revision, takes_changes=takes_changes)
+
+    def news_of(self, service_id: str, revision: int) -> bytes:
+        """Updates a node that has the service's entry as of `revision`; 0: it has none."""
+        return self._entries[service_id].since(revision)
+
+    def _tell_to_all(self, service_id: str, revision: int) -> bytes:
+        if self.is_for_all(service_id):
+            return self.news_of(service_id, revision)
+        return part(pb.Assignments(removed_service_ids=[service_id]))
+
+    # ---- what changes
+
+    def refresh(
+        self, view: Tables, service_id: str, task_ids: Collection[str] | None = None
+    ) -> Collection[str] | None:
+        """Computes one service's entry again, or only the endpoints of some of its tasks.
+
+        Returns None when nothing changed, else the ids of the tasks that took new
+        connections before and do not any more.
+        """
+        old = self._entries.get(service_id)
+        if old is not None and task_ids is not None and view.services.get(service_id) is not None:
+            found = {task_id: endpoint_of(view, task_id, old.head) for task_id in task_ids}
+            if old.keeps_networks(found):
+                return self._change(old, found)
+        new = endpoints_of(view, service_id)
+        if new is None:
+            return None if old is None else self._replace(service_id, None)
+        entry = _Entry(new, _networks_of(view, new))
+        if old is None or (old.head, old.networks) != (entry.head, entry.networks):
+            return self._replace(service_id, entry)
+        gone = old.endpoints.keys() - entry.endpoints.keys()
+        return self._change(old, {**entry.endpoints, **dict.fromkeys(gone)})
+
+    def _change(self, entry: _Entry, found: Mapping[str, pb.TaskEndpoint | None]) -> Collection[str] | None:
+        """Takes up endpoints of some tasks of an entry; None for a task that has none."""
+        changed = {i: endpoint for i, endpoint in found.items() if entry.endpoints.get(i) != endpoint}
+        if not changed:
+            return None
+        self.revision += 1
+        if entry.networks is None:
+            former = [entry.endpoints[i].SerializeToString() for i in changed if i in entry.endpoints]
+            new = [endpoint.SerializeToString() for endpoint in changed.values() if endpoint is not None]
+            self._for_all.note(self.revision, entry.service_id, gone=former, new=new)
+        left = [i for i, new in changed.items() if _is_active(entry.endpoints.get(i)) and not _is_active(new)]
+        entry.change(self.revision, changed)
+        return left
+
+    def _replace(self, service_id: str, new: _Entry | None) -> Collection[str]:
+        old = self._entries.pop(service_id, None)
+        self.revision += 1
+        before: set[str] = set()
+        if old is not None:
+            before = old.active_tasks()
+            for network_id in old.networks or ():
+                services = self._services_on[network_id]
+                del services[service_id]
+                if not services:
+                    del self._services_on[network_id]
+        after: set[str] = set()
+        if new is not None:
+            new.known_since = self.revision
+            self._entries[service_id] = new
+            after = new.active_tasks()
+            for network_id in new.networks or ():
+                self._services_on.setdefault(network_id, {})[service_id] = None
+        if any(entry is not None and entry.networks is None for entry in (old, new)):
+            self._for_all.note(self.revision, service_id, gone=_told_to_all(old), new=_told_to_all(new))
+        return before - after
+
+
+class _Entry:
+    """One service, and what is to be told of it."""
+
+    def __init__(self, found: pb.ServiceEndpoints, networks: frozenset[str] | None) -> None:
+        self.service_id = found.service_id
+        self.endpoints = {endpoint.task_id: endpoint for endpoint in found.endpoints}
+        self.head = pb.ServiceEndpoints()
+        self.head.CopyFrom(found)
+        self.head.ClearField("endpoints")
+        self.networks = networks
+        """None: every node is told."""
+        self.known_since = 0
+        """The revision from which on `_changes` has all changes."""
+        self._changes: deque[tuple[int, bytes]] = deque()
+        self._whole: bytes | None = None
+
+    def active_tasks(self) -> set[str]:
+        return {task_id for task_id, endpoint in self.endpoints.items() if _is_active(endpoint)}
+
+    def keeps_networks(self, found: Mapping[str, pb.TaskEndpoint | None]) -> bool:
+        """Whether the same nodes as before are to know the service once it has these endpoints."""
+        if not (self.head.ports or self.head.networks):
+            return False
+        if self.head.ports:
+            return True
+        own = {network.network_id for network in self.head.networks}
+        touched = [*found.values(), *(self.endpoints.get(task_id) for task_id in found)]
+        return all(network.network_id in own for e in touched if e is not None for network in e.networks)
+
+    def change(self, revision: int, changed: Mapping[str, pb.TaskEndpoint | None]) -> None:
+        for task_id, endpoint in changed.items():
+            if endpoint is None:
+                del self.endpoints[task_id]
+            else:
+                self.endpoints[task_id] = endpoint
+        change = pb.ServiceEndpointsChange(
+            service_id=self.service_id,
+            endpoints=[endpoint for endpoint in changed.values() if endpoint is not None],
+            removed_task_ids=[task_id for task_id, endpoint in changed.items() if endpoint is None],
+        )
+        self._changes.append((revision, part(pb.Assignments(changed_services=[change]))))
+        if len(self._changes) > CHANGES_MAX:
+            self.known_since, _ = self._changes.popleft()
+        self._whole = None
+
+    def whole(self) -> bytes:
+        if self._whole is None:
+            assignments = pb.Assignments(services=[self.head])
+            endpoints = sorted(self.endpoints.values(), key=lambda endpoint: endpoint.task_id)
+            assignments.services[0].endpoints.extend(endpoints)
+            self._whole = part(assignments)
+        return self._whole
+
+    def since(self, revision: int) -> bytes:
+        if revision < self.known_since:
+            return self.whole()
+        missed = [change for changed, change in self._changes if changed > revision]
+        # The whole entry is shorter when there are more changes than tasks.
+        return b"".join(missed) if len(missed) <= max(1, len(self.endpoints)) else self.whole()
+
+
+def _told_to_all(entry: _Entry | None) -> list[bytes]:
+    """The parts of the entry that the digest covers."""
+    if entry is None or entry.networks is not None:
+        return []
+    return [message.SerializeToString() for message in (entry.head, *entry.endpoints.values())]
+
+
+def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | None:
+    """The networks whose nodes are to know the entry; None: all nodes are."""
+    found = {network.network_id for network in entry.networks}
+    found.update(network.network_id for e in entry.endpoints for network in e.networks)
+    is_for_all = bool(entry.ports) or any(is_ingress(view, network_id) for network_id in found)
+    return None if is_for_all else frozenset(found)
+
+
+def _is_active(endpoint: pb.TaskEndpoint | None) -> bool:
+    return endpoint is not None and endpoint.state == pb.ENDPOINT_STATE_ACTIVE

@@ -1,0 +1,175 @@
+"""What nodes are told of a service: computed from the stored objects, for the endpoint table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from swarmlet.api import networks, pb, taskstate
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.port_targets import routed_ports, targets_in_task
+from swarmlet.api.tasktemplates import context_for, expand
+from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.store.tables import Tables
+
+_HOSTNAME_TEMPLATE_MAX = 1024
+"""Characters. Expanding a longer one would take the leader too much time; a hostname has at most 64."""
+
+
+def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
+    """A service's entry as the store has it now; None if the service cannot be reached.
+
+    Tasks that still run when their service is gone, or publishes nothing any more, stay
+    in it until they have ended: they serve the connections that they hold.
+    """
+    if service_id.startswith(networks.GUEST_PREFIX):
+        return guests.entry_of(view, service_id)
+    entry = pb.ServiceEndpoints(service_id=service_id)
+    service = view.services.get(service_id)
+    if service is not None:
+        entry.service_name = service.spec.name
+        entry.ports.extend(ingress_ports(service))
+        entry.networks.extend(_service_networks(view, service))
+        entry.mode = service.spec.endpoint_spec.mode
+        entry.stack = service.spec.labels.get(STACK_LABEL, "")
+    for task in sorted(view.tasks.find("service", service_id), key=lambda t: t.id):
+        endpoint = endpoint_of(view, task.id, entry)
+        if endpoint is not None:
+            entry.service_name = entry.service_name or task.service_name
+            entry.endpoints.append(endpoint)
+    return entry if entry.ports or entry.networks or entry.endpoints else None
+
+
+def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.TaskEndpoint | None:
+    """A task's part of its service's entry; None while the task cannot be reached."""
+    task = view.tasks.get(task_id)
+    if task is None or not _is_told(view, task):
+        return None
+    is_reachable = bool(entry.ports or entry.networks)
+    if not is_reachable and not any(a.addresses for a in task.networks_attachments):
+        return None
+    return pb.TaskEndpoint(
+        task_id=task.id,
+        node_id=task.node_id,
+        state=_state_of(task, is_reachable=is_reachable),
+        addresses=task.status.endpoint_addresses,
+        ports=_own_ports(task, entry.ports),
+        networks=_task_networks(task),
+        hostname=_hostname_of(view, task),
+        slot=task.slot,
+        has_begun=_has_begun(task),
+    )
+
+
+def ingress_ports(service: pb.Service) -> Sequence[pb.PortConfig]:
+    """The ports that every node listens on, once they have a number."""
+    return routed_ports(service.endpoint.ports or service.spec.endpoint_spec.ports)
+
+
+def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb.PortConfig]:
+    """The service's published ports with the task's own target ports; empty if those are the service's too.
+
+    Older nodes find a target port by its published port.
+    """
+    own = [p for p in task.endpoint.ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS]
+    target_of = targets_in_task(own)
+    served, is_same = [], True
+    for port in published:
+        target = target_of(port)
+        is_same = is_same and target == port.target_port
+        if target is not None:
+            served.append(pb.PortConfig())
+            served[-1].CopyFrom(port)
+            served[-1].target_port = target
+    # A task that serves none of them has its own ports here: an empty list would mean the service's.
+    return () if is_same else served or own
+
+
+def takes_connections(task: pb.Task) -> bool:
+    """Whether others may hold connections to the task."""
+    is_somewhere = bool(task.status.endpoint_addresses) or any(a.addresses for a in task.networks_attachments)
+    return task.status.state == pb.TASK_STATE_RUNNING and is_somewhere
+
+
+def _service_networks(view: Tables, service: pb.Service) -> Iterator[pb.ServiceNetwork]:
+    virtual_ips = {vip.network_id: vip.addr for vip in service.endpoint.virtual_ips if ":" not in vip.addr}
+    virtual_ips6 = {vip.network_id: vip.addr for vip in service.endpoint.virtual_ips if ":" in vip.addr}
+    for attachment in service.spec.task_template.networks:
+        network = view.networks.get(attachment.target)
+        if network is not None and not networks.is_node_local(network):
+            yield pb.ServiceNetwork(
+                network_id=network.id,
+                virtual_ip=virtual_ips.pop(network.id, ""),
+                virtual_ip6=virtual_ips6.get(network.id, ""),
+                aliases=attachment.aliases,
+            )
+    for network_id, address in virtual_ips.items():
+        if is_ingress(view, network_id):
+            yield pb.ServiceNetwork(network_id=network_id, virtual_ip=address)
+
+
+def is_ingress(view: Tables, network_id: str) -> bool:
+    network = view.networks.get(network_id)
+    return network is not None and network.spec.ingress
+
+
+def _is_told(view: Tables, task: pb.Task) -> bool:
+    node = view.nodes.get(task.node_id) if _may_be_told(task) else None
+    return node is not None and node.status.state != pb.NODE_STATE_DOWN
+
+
+def _may_be_told(task: pb.Task) -> bool:
+    if takes_connections(task):
+        return True
+    # A task that is starting may call others, which must be able to answer, but not through ingress.
+    is_there = pb.TASK_STATE_ASSIGNED <= task.status.state < pb.TASK_STATE_RUNNING
+    return is_there and any(a.addresses and not a.network.spec.ingress for a in task.networks_attachments)
+
+
+def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
+    return (
+        pb.TaskNetwork(network_id=a.network.id, addresses=a.addresses, aliases=a.aliases)
+        for a in task.networks_attachments
+        if a.addresses
+    )
+
+
+def _hostname_of(view: Tables, task: pb.Task) -> str:
+    """As the task's node expands it; empty if the container's id is its hostname."""
+    text = task.spec.container_spec.hostname
+    if "{{" not in text:
+        return text
+    if len(text) > _HOSTNAME_TEMPLATE_MAX:
+        return ""
+    node = view.nodes.get(task.node_id)
+    described = node.description if node is not None else pb.NodeDescription()
+    try:
+        return expand(text, context_for(task, described.hostname, described.platform), "hostname")
+    except InvalidArgument:
+        return ""
+
+
+def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueType:
+    if task.status.state != pb.TASK_STATE_RUNNING:
+        return pb.ENDPOINT_STATE_STARTING
+    is_active = is_reachable and taskstate.is_running(task)
+    return pb.ENDPOINT_STATE_ACTIVE if is_active else pb.ENDPOINT_STATE_DRAINING
+
+
+def _has_begun(task: pb.Task) -> bool:
+    return task.status.state == pb.TASK_STATE_STARTING
+
+
+def endpoint_facts(task: pb.Task) -> object:
+    """What the entry of the task's service depends on."""
+    if not _may_be_told(task):
+        return None
+    is_serving = task.status.state == pb.TASK_STATE_RUNNING
+    return (
+        task.node_id,
+        is_serving and task.desired_state,
+        is_serving,
+        _has_begun(task),
+        [a.SerializeToString() for a in task.status.endpoint_addresses],
+        [(a.network.id, list(a.addresses)) for a in task.networks_attachments],
+    )

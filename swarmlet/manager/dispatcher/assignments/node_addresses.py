@@ -1,0 +1,53 @@
+"""Where nodes receive each other's packets: told to all that have the cluster's networks in their kernel."""
+
+from __future__ import annotations
+
+from swarmlet.api import networks, pb
+from swarmlet.manager.dispatcher.assignments.broadcast_log import SharedNews, part
+
+
+class NodeAddresses:
+    """Kept by the dispatcher. `revision` rises with every change."""
+
+    def __init__(self) -> None:
+        self.revision = 1
+        self._told: dict[str, bytes] = {}
+        self._news = SharedNews(self._tell, lambda digest: pb.Assignments(nodes_digest=digest))
+
+    def refresh(self, node_id: str, node: pb.Node | None) -> bool:
+        """Returns whether other nodes must be told."""
+        told = None
+        if node is not None and networks.is_attached(node):
+            address = pb.NodeAddress(
+                node_id=node_id,
+                address=node.status.addr,
+                ingress_address=next(iter(node.ingress.addresses), ""),
+            )
+            told = part(pb.Assignments(nodes=[address]))
+        if self._told.get(node_id) == told:
+            return False
+        former = self._told.pop(node_id, None)
+        if told is not None:
+            self._told[node_id] = told
+        self.revision += 1
+        self._news.note(self.revision, node_id, gone=filter(None, [former]), new=filter(None, [told]))
+        return True
+
+    @property
+    def node_ids(self) -> list[str]:
+        return list(self._told)
+
+    def everything(self) -> bytes:
+        """A part of a ManagerMessage, as `since`."""
+        return self._news.everything(self._told.values)
+
+    def kept_by(self, digest: bytes) -> bytes | None:
+        """As `ClusterEndpointTable.kept_by`."""
+        return self._news.kept_by(digest, lambda: pb.Assignments(keeps_nodes=True))
+
+    def since(self, revision: int) -> bytes | None:
+        """None: too long ago; everything must be sent."""
+        return self._news.since(revision)
+
+    def _tell(self, node_id: str, _revision: int) -> bytes:
+        return self._told.get(node_id) or part(pb.Assignments(removed_node_ids=[node_id]))

@@ -1,0 +1,55 @@
+"""Decides what carries the sessions of a swarm, and moves agents when that changes.
+
+Sessions are gRPC streams. In a large swarm those would keep the leader busy, so there they use the lighter
+`transports.stream`, which other managers can relay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import islice
+from typing import Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotLeader
+from swarmlet.manager.dispatcher.session import Session
+
+LARGE_NODES_MIN = 100
+"""From this size on, a swarm uses the stream and relays."""
+SMALL_NODES_MAX = 89
+"""At this size it returns to gRPC: nodes that come and go at the limit must not move all others each time."""
+INTERVAL_SECONDS = 0.5
+MOVES_MAX = 5
+"""In each interval: every move costs the leader a handshake."""
+
+
+class Leader(Protocol):
+    """Implemented by `dispatcher.Dispatcher`."""
+
+    transport: pb.SessionTransport.ValueType
+
+    @property
+    def sessions(self) -> Iterable[Session]: ...
+
+    def expect_back(self, session: Session) -> None: ...
+
+
+def transport_for(nodes: int, current: pb.SessionTransport.ValueType) -> pb.SessionTransport.ValueType:
+    if nodes >= LARGE_NODES_MIN:
+        return pb.SESSION_TRANSPORT_STREAM
+    return pb.SESSION_TRANSPORT_GRPC if nodes <= SMALL_NODES_MAX else current
+
+
+async def keep_on_transport(leader: Leader, address: str) -> None:
+    """Has agents with the other transport connect again to `address`, the leader's. Runs until cancelled.
+
+    A session that carries logs or a command in a task is left alone until these have ended.
+    """
+    while True:
+        await asyncio.sleep(INTERVAL_SECONDS)
+        staying = (leader.transport, pb.SESSION_TRANSPORT_UNSPECIFIED)
+        movable = (each for each in leader.sessions if each.transport not in staying and not each.users)
+        for session in islice(movable, MOVES_MAX):
+            leader.expect_back(session)
+            session.close(NotLeader(address))

@@ -1,0 +1,63 @@
+"""Writes messages of any size to a connection, and keeps little of them in memory.
+
+TLS keeps a buffer as large as the largest thing that was ever written at once, for each of thousands
+of connections, and what is written to an agent that does not read waits in memory. So large messages are
+written piece by piece, as the agent reads them. Until then they are parts that many sessions share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from swarmlet.transport.connection import Connection
+from swarmlet.transport.framing import framed, header
+
+PIECE_BYTES = 16 << 10
+
+
+class MessageConnection(Connection):
+    def __init__(self) -> None:
+        self._left: deque[memoryview] = deque()
+        self._is_paused = False
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the other side has not read yet what it was sent."""
+        return self._is_paused or bool(self._left)
+
+    def send(self, *parts: bytes) -> None:
+        """Writes one message, given in parts."""
+        if not self.is_open:
+            return
+        length = sum(map(len, parts))
+        if length < PIECE_BYTES and not self._left:
+            self._transport.write(framed(b"".join(parts)))
+            return
+        self._left.append(memoryview(header(length)))
+        self._left.extend(map(memoryview, parts))
+        self._write_on()
+
+    # ---- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._transport.set_write_buffer_limits(high=PIECE_BYTES, low=0)
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._write_on()
+
+    def _write_on(self) -> None:
+        while self._left and not self._is_paused:
+            piece, room = [], PIECE_BYTES
+            while self._left and room:
+                part = self._left.popleft()
+                if len(part) > room:
+                    self._left.appendleft(part[room:])
+                piece.append(part[:room])
+                room -= len(piece[-1])
+            self._transport.write(b"".join(piece))

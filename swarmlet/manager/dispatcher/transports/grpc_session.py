@@ -1,0 +1,83 @@
+"""An agent's session as an asynchronous generator of messages, for gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.dispatcher.session import Session
+from swarmlet.util.task_set import cancel
+
+HELLO_SECONDS = 5.0
+
+log = structlog.get_logger(__name__)
+
+
+async def hold_session(
+    dispatcher: Dispatcher, node_id: str, peer_address: str, incoming: AsyncIterator[pb.AgentMessage]
+) -> AsyncGenerator[pb.ManagerMessage, None]:
+    """One agent's stream, until the agent goes, a newer session of the node comes, or leadership ends.
+
+    Parameters and errors are those of `Dispatcher.open`.
+    """
+    # Also before a refusal: if the agent's write fails, gRPC reports that instead of where the leader is.
+    try:
+        async with asyncio.timeout(HELLO_SECONDS):
+            first = await anext(incoming, pb.AgentMessage())
+    except TimeoutError:
+        first = pb.AgentMessage()
+    if first.hello.transport == pb.SESSION_TRANSPORT_GRPC:
+        if dispatcher.is_large:
+            # Before any work is done for it: a thousand agents may have started at once.
+            yield pb.ManagerMessage(end=pb.SessionEnd(transport=pb.SESSION_TRANSPORT_STREAM))
+            return
+        # The agent then waits longer for the answer. Older agents may not expect this.
+        yield pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck())
+    mailbox = _Mailbox()
+    session = await dispatcher.open(node_id, peer_address, first, mailbox)
+    if session is None:
+        return
+    reading = asyncio.create_task(_read(dispatcher, session, incoming))
+    try:
+        while (message := await mailbox.get()) is not None and not session.closed.is_set():
+            yield pb.ManagerMessage.FromString(message)
+            session.speak()
+        if session.error is not None:
+            raise session.error
+    finally:
+        session.close()
+        await cancel(reading)
+
+
+async def _read(dispatcher: Dispatcher, session: Session, incoming: AsyncIterator[pb.AgentMessage]) -> None:
+    try:
+        async for message in incoming:
+            dispatcher.receive(session, message)
+            if session.closed.is_set():
+                return
+    except Exception as error:
+        # Transports raise different errors for a broken stream.
+        log.info("session failed", node=session.node_id, error=repr(error))
+    finally:
+        session.close()
+
+
+class _Mailbox(asyncio.Queue[bytes | None]):
+    """Holds a session's messages until `hold_session` sends them. None is the end.
+
+    Implements `session.Outlet`.
+    """
+
+    @property
+    def is_full(self) -> bool:
+        return not self.empty()
+
+    def send(self, *parts: bytes) -> None:
+        self.put_nowait(b"".join(parts))
+
+    def end(self) -> None:
+        self.put_nowait(None)

@@ -1,0 +1,369 @@
+"""Sessions of agents at a manager that does not lead: it relays them to the leader.
+
+The leader alone decides what agents are told, see `transports.relay_server`. Relaying spares it the
+connections: a message for a thousand agents, and their answers, cross the link in a few pieces, and
+heartbeats are answered here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, NotLeader, SwarmletError
+from swarmlet.manager.dispatcher import validation as claims
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Outlet, Session, begun
+from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
+from swarmlet.raft.node import RaftNode
+from swarmlet.transport.bootstrap import RELAY_PROTOCOL
+from swarmlet.transport.close_reason import reason_of
+from swarmlet.transport.connection import Connection
+from swarmlet.transport.dialer import Dialer, speaks
+from swarmlet.transport.framing import Frames, framed
+from swarmlet.util.task_set import cancel
+
+LEADER_SECONDS = 2.0
+"""How long agents wait here for a new leader before they try another manager."""
+CONNECT_SECONDS = 2.0
+LINK_SECONDS = 5.0
+"""How often the link is checked while no agent asks for one."""
+PAUSE_SECONDS = 0.1
+"""Before the next attempt, after the leader could not be reached."""
+COLLECT_SECONDS = 0.005
+HEARTBEATS_SECONDS = 0.05
+REPORT_ENTRIES_MAX = 500
+REPORT_BYTES_MAX = 1 << 20
+"""A report that has reached this is sent at once, so that the leader can pause between reports."""
+MESSAGE_BYTES_MAX = 16 << 20
+"""Of one message of an agent. The largest valid one is a little smaller."""
+BEAT_SECONDS = 0.5
+SILENT_BEATS = 4
+"""How many times in a row either side of the link may find that it has heard nothing from the other. Not a
+time: a manager that was held up itself has not read yet what the other has sent."""
+QUEUE_BYTES_MAX = 64 << 20
+TAILS_KEPT = 8
+LOST_AT_A_TIME = 50
+
+HEARTBEAT = pb.AgentMessage(heartbeat=pb.Heartbeat()).SerializeToString()
+_APPLIED_TAG = pb.AgentMessage(applied=pb.AssignmentsApplied()).SerializeToString()[:1]
+
+log = structlog.get_logger(__name__)
+
+
+class Relay:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        raft: RaftNode,
+        *,
+        dial: Dialer,
+        address: str,
+        nodes_min: int = LARGE_NODES_MIN,
+    ) -> None:
+        """`address` is where agents reach this manager."""
+        self.address = address
+        self.dispatcher = dispatcher
+        self._raft = raft
+        self._dial = dial
+        self._nodes_min = nodes_min
+        self._link: _Link | None = None
+        self._linking: asyncio.Task[_Link | None] | None = None
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether to relay: in a large swarm, or with a link, because the leader then sends agents here."""
+        has_link = self._link is not None and self._link.is_open
+        return has_link or len(self.dispatcher.store.view.nodes) >= self._nodes_min
+
+    async def open(
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet
+    ) -> Session | RelayedSession | None:
+        """Begins a session with the leader, which may be this manager; waits up to 2 s for one to be elected.
+
+        In a small swarm it must be this one. Parameters, errors and None are those of `Dispatcher.open`.
+        """
+        try:
+            return await self.dispatcher.open(node_id, peer_address, first, outlet)
+        except NotLeader:
+            if not self.is_wanted:
+                raise
+        claims.check_hello(first.hello)
+        link = await self._current_link()
+        if link is None:
+            return await self.dispatcher.open(node_id, peer_address, first, outlet)
+        # Thousands of agents may have waited for this link.
+        return await begun(
+            self.dispatcher.store.pacer, partial(link.open, node_id, peer_address, first, outlet)
+        )
+
+    async def run(self) -> None:
+        """Keeps a link to the leader, which then knows that it can send agents here. Runs until cancelled."""
+        seen = 0
+        while True:
+            leader = self._raft.leader
+            if self._link is not None and leader is not None and leader.node_id != self._link.leader_id:
+                # The former leader may be cut off, and not know yet that it was replaced.
+                self._link.abort()
+            if self.is_wanted and not self._raft.is_leader:
+                with suppress(NotLeader):
+                    await self._current_link()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LINK_SECONDS):
+                    seen = await self._raft.leadership(seen)
+
+    async def close(self) -> None:
+        """Call after the agents' connections have ended."""
+        await cancel(self._linking)
+        if self._link is not None:
+            self._link.abort()
+
+    async def _current_link(self) -> _Link | None:
+        """As `_find_leader`."""
+        if self._link is not None and self._link.is_open:
+            return self._link
+        if self._linking is None:
+            self._linking = asyncio.create_task(self._find_leader())
+        # All waiting agents share the attempt: one that leaves does not end it.
+        return await asyncio.shield(self._linking)
+
+    async def _find_leader(self) -> _Link | None:
+        """A link to the leader; None when this manager leads. Raises NotLeader when there is no leader."""
+        try:
+            async with asyncio.timeout(LEADER_SECONDS):
+                while True:
+                    if self._raft.is_leader:
+                        await self.dispatcher.begun()
+                        return None
+                    leader = self._raft.leader
+                    if leader is not None and (link := await self._linked(leader)) is not None:
+                        self._link = link
+                        return link
+                    await asyncio.sleep(PAUSE_SECONDS)
+        except TimeoutError:
+            raise NotLeader from None
+        finally:
+            self._linking = None
+
+    async def _linked(self, leader: pb.RaftMember) -> _Link | None:
+        """None if the leader cannot be reached. Raises NotLeader if its version is too old for relays."""
+        link = _Link(leader.node_id, self.address)
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                transport = await self._dial(leader.node_id, leader.address, lambda: link)
+                if not speaks(transport, RELAY_PROTOCOL):
+                    raise NotLeader(leader.address)
+                await link.accepted
+        except BaseException as error:
+            link.abort()
+            if isinstance(error, NotLeader) or not isinstance(error, Exception):
+                raise
+            # No error in here may end the manager.
+            log.debug("cannot reach the leader", leader=leader.node_id, reason=repr(error))
+            return None
+        log.info("agents' sessions are relayed to the leader", leader=leader.node_id)
+        return link
+
+
+class RelayedSession:
+    """An agent's session, as seen by the manager that relays it."""
+
+    def __init__(self, number: int, link: _Link, outlet: Outlet) -> None:
+        self.closed = asyncio.Event()
+        self.error: SwarmletError | None = None
+        """What it was closed with."""
+        self._number = number
+        self._link = link
+        self._outlet = outlet
+        self._is_full = False
+
+    def receive(self, message: bytes) -> None:
+        """Takes a serialised AgentMessage. Raises DecodeError."""
+        report = self._link.report
+        if message == HEARTBEAT:
+            if not self._is_full:
+                self._outlet.send(HEARTBEAT_ACK)
+            report.heartbeats.append(self._number)
+            self._link.report_soon(HEARTBEATS_SECONDS)
+        elif message[:1] == _APPLIED_TAG:
+            report.applied_versions.append(pb.AgentMessage.FromString(message).applied.version)
+            report.applied_sessions.append(self._number)
+            self._link.report_soon()
+        elif len(message) > MESSAGE_BYTES_MAX:
+            self.close(
+                InvalidArgument(f"a message has {len(message)} bytes; the limit is {MESSAGE_BYTES_MAX}")
+            )
+        else:
+            report.messages.add(session=self._number, message=message)
+            self._link.report_soon(size_bytes=len(message))
+
+    def speak(self) -> None:
+        """Call when the agent has read its earlier messages."""
+        if self._is_full and not self._outlet.is_full:
+            self._is_full = False
+            self._link.report.free.append(self._number)
+            self._link.report_soon()
+
+    def tell(self, head: bytes, tail: bytes) -> None:
+        self._outlet.send(head, tail)
+        if self._outlet.is_full and not self._is_full:
+            self._is_full = True
+            self._link.report.full.append(self._number)
+            self._link.report_soon()
+
+    def close(self, error: SwarmletError | None = None) -> None:
+        """Only the first call counts."""
+        if not self.closed.is_set():
+            self.error = error
+            self.closed.set()
+            self._link.forget(self._number)
+
+
+class _Link(Connection):
+    """The connection to one leader, until either side ends it."""
+
+    def __init__(self, leader_id: str, address: str) -> None:
+        """`address` is where agents begin again when the link is lost."""
+        self.leader_id = leader_id
+        self._address = address
+        self.report = pb.RelayReport()
+        """What is to be sent next; `report_soon` must be called after a change."""
+        self._loop = asyncio.get_running_loop()
+        self._sessions: dict[int, RelayedSession] = {}
+        self._numbers = itertools.count(1)
+        self._frames = Frames()
+        self._tails: dict[int, bytes] = {}
+        self._reporting: asyncio.TimerHandle | None = None
+        self._report_due = 0.0
+        self._entries = self._bytes = 0
+        self._beating: asyncio.TimerHandle | None = None
+        self._beats_unheard = 0
+        self.accepted: asyncio.Future[None] = self._loop.create_future()
+        """Done once the other side has said that it leads."""
+
+    def open(self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet) -> RelayedSession:
+        """Raises NotLeader when the link was lost meanwhile."""
+        if not self.is_open:
+            raise NotLeader(self._address)
+        number = next(self._numbers)
+        self._sessions[number] = session = RelayedSession(number, self, outlet)
+        self.report.hellos.add(
+            session=number, node_id=node_id, peer_address=peer_address, first=first.SerializeToString()
+        )
+        self.report_soon()
+        return session
+
+    def forget(self, number: int) -> None:
+        if self._sessions.pop(number, None) is not None:
+            self.report.ended.append(number)
+            self.report_soon()
+
+    # ---- to the leader
+
+    def report_soon(self, seconds: float = COLLECT_SECONDS, *, size_bytes: int = 0) -> None:
+        """Call after each addition to `report`; `size_bytes` is the size of the message in it."""
+        self._entries += 1
+        self._bytes += size_bytes
+        if self._entries >= REPORT_ENTRIES_MAX or self._bytes >= REPORT_BYTES_MAX:
+            self._send()
+            return
+        due = self._loop.time() + seconds
+        if self._reporting is not None:
+            if self._report_due <= due:
+                return
+            self._reporting.cancel()
+        self._reporting, self._report_due = self._loop.call_at(due, self._send), due
+
+    def _send(self) -> None:
+        if self._reporting is not None:
+            self._reporting.cancel()
+            self._reporting = None
+        report, self.report = self.report, pb.RelayReport()
+        self._entries = self._bytes = 0
+        if self.is_open and self._transport.get_write_buffer_size() > QUEUE_BYTES_MAX:
+            log.warning("closing the link to the leader", reason="the leader does not read from it")
+            self.abort()
+        self.write(framed(report.SerializeToString()))
+
+    def _beat(self) -> None:
+        """Sends a heartbeat, and checks that the leader still answers."""
+        self._beats_unheard += 1
+        if self._beats_unheard > SILENT_BEATS:
+            log.warning("closing the link to the leader", reason="the leader does not answer")
+            self.abort()
+            return
+        self.report.is_heartbeat = True
+        self._send()
+        self._beating = self._loop.call_later(BEAT_SECONDS, self._beat)
+
+    # ---- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._beat()
+
+    def data_received(self, data: bytes) -> None:
+        self._beats_unheard = 0
+        if not self.accepted.done():
+            self.accepted.set_result(None)
+        try:
+            for frame in self._frames.feed(data):
+                self._take(pb.RelayOrder.FromString(frame))
+        except (DecodeError, ValueError, KeyError) as error:
+            log.error("the leader does not keep to the protocol", reason=repr(error))
+            self.abort()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        for timer in (self._reporting, self._beating):
+            if timer is not None:
+                timer.cancel()
+        if not self.accepted.done():
+            self.accepted.set_exception(ConnectionResetError("the manager does not accept the link"))
+            # If nothing waits for it any more, asyncio would log the exception.
+            self.accepted.exception()
+        sessions, self._sessions = [*self._sessions.values()], {}
+        self._lose(sessions)
+
+    def _lose(self, sessions: Sequence[RelayedSession]) -> None:
+        """Ends these sessions. Their agents stay connected here, and begin again once there is a leader.
+
+        Some in each turn of the event loop: there may be thousands, and a new leader is being elected.
+        """
+        for session in sessions[:LOST_AT_A_TIME]:
+            session.close(NotLeader(self._address))
+        if len(sessions) > LOST_AT_A_TIME:
+            self._loop.call_soon(self._lose, sessions[LOST_AT_A_TIME:])
+
+    def _take(self, order: pb.RelayOrder) -> None:
+        tail = order.tail
+        if order.tail_number:
+            if tail:
+                self._tails[order.tail_number] = tail
+                if len(self._tails) > TAILS_KEPT:
+                    del self._tails[next(iter(self._tails))]
+            else:
+                tail = self._tails[order.tail_number]
+        heads = order.heads or itertools.repeat(b"")
+        if order.is_end:
+            self._end(order.sessions, reason_of(pb.ManagerMessage.FromString(tail).end))
+            return
+        for number, head in zip(order.sessions, heads, strict=False):
+            # A session may have ended meanwhile.
+            if (session := self._sessions.get(number)) is not None:
+                session.tell(head, tail)
+
+    def _end(self, numbers: Iterable[int], reason: SwarmletError) -> None:
+        if isinstance(reason, NotLeader) and not reason.leader_address:
+            # The other side no longer leads. With an address, it moves agents to another manager.
+            self.abort()
+            return
+        for number in numbers:
+            if (session := self._sessions.pop(number, None)) is not None:
+                session.close(reason)

@@ -1,0 +1,334 @@
+"""The leader's side of `relay`: sessions of agents that are connected to another manager.
+
+The dispatcher treats them like all others. If many agents are sent the same message at a time, or messages
+with the same end, that crosses the link once for all of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, SwarmletError, Unavailable
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.dispatcher.session import Session
+from swarmlet.manager.dispatcher.transports.relay import BEAT_SECONDS, SILENT_BEATS, TAILS_KEPT
+from swarmlet.transport.authorization import Peer
+from swarmlet.transport.close_reason import ENDED, end_because
+from swarmlet.transport.connection import Connection
+from swarmlet.transport.framing import Frames, framed
+
+TAIL_BYTES_KEPT_MIN = 4 << 10
+"""Shorter ends of messages are sent each time; longer ones are kept by the other manager."""
+BUFFER_BYTES_MAX = 4 << 20
+"""Waiting for the other manager; agents are told nothing more until it has read that."""
+
+_SESSION_TAG = pb.ManagerMessage(session=pb.SessionInfo()).SerializeToString()[:1]
+
+log = structlog.get_logger(__name__)
+
+
+class RelayedSessions:
+    """The links of all managers that relay sessions."""
+
+    def __init__(self, dispatcher: Dispatcher, *, address: str) -> None:
+        """`address` is where agents reach this manager."""
+        self.dispatcher = dispatcher
+        self.leader = pb.ManagerMessage(session=pb.SessionInfo(leader_address=address)).SerializeToString()
+        """The part of a session's facts that says where the leader is."""
+        self._links: dict[str, _Link] = {}
+
+    def accept(self, manager: Peer) -> asyncio.Protocol:
+        """The protocol of a new connection from this manager; closes its former one."""
+        former = self._links.get(manager.node_id)
+        if former is not None:
+            former.abort()
+        link = self._links[manager.node_id] = _Link(manager, self)
+        return link
+
+    def end_of(self, may_not_relay: Callable[[Peer], bool]) -> None:
+        """Closes the links of nodes that are no longer managers."""
+        for link in list(self._links.values()):
+            if may_not_relay(link.manager):
+                link.abort()
+
+    def close(self) -> None:
+        for link in list(self._links.values()):
+            link.abort()
+
+    @property
+    def sessions(self) -> Mapping[str, Sequence[Session]]:
+        """By the id of the manager that relays them."""
+        return {manager_id: link.sessions for manager_id, link in self._links.items()}
+
+    def ended(self, link: _Link) -> None:
+        if self._links.get(link.manager.node_id) is link:
+            del self._links[link.manager.node_id]
+
+
+class _Link(Connection):
+    def __init__(self, manager: Peer, links: RelayedSessions) -> None:
+        self.manager = manager
+        self.links = links
+        self.dispatcher = links.dispatcher
+        self.is_full = False
+        self._loop = asyncio.get_running_loop()
+        self._frames = Frames()
+        self._sessions: dict[int, _Relayed] = {}
+        self._accepting: asyncio.Task[None] | None = None
+        self._watching: asyncio.TimerHandle | None = None
+        self._looks_unheard = 0
+        self._orders: list[pb.RelayOrder] = []
+        self._order_of: dict[tuple[bytes, bool, bool], int] = {}
+        """By how the messages end, whether they have beginnings of their own, and are the last ones."""
+        self._latest: dict[int, int] = {}
+        """The order with a session's latest message: its next one must not come before that."""
+        self._tails: dict[bytes, int] = {}
+        self._tail_number = 0
+
+    @property
+    def sessions(self) -> list[Session]:
+        return [each.session for each in self._sessions.values() if each.session is not None]
+
+    # ---- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
+        self._accepting = asyncio.create_task(self._accept())
+        self._watch()
+
+    async def _accept(self) -> None:
+        await self.dispatcher.begun()
+        self._write(pb.RelayOrder())
+
+    def _watch(self) -> None:
+        """Closes the link of a manager that hangs, so that its agents can move before they count as DOWN."""
+        self._looks_unheard += 1
+        if self._looks_unheard > SILENT_BEATS:
+            log.warning(
+                "closing the link of a relaying manager that has gone silent", manager=self.manager.node_id
+            )
+            self.abort()
+            return
+        self._watching = self._loop.call_later(BEAT_SECONDS, self._watch)
+
+    def data_received(self, data: bytes) -> None:
+        self._looks_unheard = 0
+        try:
+            for frame in self._frames.feed(data):
+                report = pb.RelayReport.FromString(frame)
+                self._take_heartbeats(report)
+                self.dispatcher.store.pacer.soon(partial(self._take, report))
+        except (DecodeError, ValueError) as error:
+            node_id = self.manager.node_id
+            log.error("a manager does not keep to the protocol", manager=node_id, reason=str(error))
+            self.abort()
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        for relayed in self._sessions.values():
+            relayed.speak()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        if self._accepting is not None:
+            self._accepting.cancel()
+        if self._watching is not None:
+            self._watching.cancel()
+        self.links.ended(self)
+        sessions, self._sessions = self._sessions, {}
+        if sessions:
+            log.info(
+                "the link to a relaying manager was lost",
+                manager=self.manager.node_id,
+                sessions=len(sessions),
+            )
+        for relayed in sessions.values():
+            self.dispatcher.store.pacer.soon(relayed.lose)
+
+    # ---- from the other manager
+
+    def _take_heartbeats(self, report: pb.RelayReport) -> None:
+        """At once, so that no node counts as silent because this manager has much to compute."""
+        for relayed in self._named(report.heartbeats):
+            relayed.heartbeat()
+        if report.is_heartbeat:
+            self._write(pb.RelayOrder())
+
+    def _take(self, report: pb.RelayReport) -> None:
+        if not self.is_open:
+            return
+        for hello in report.hellos:
+            self._sessions[hello.session] = relayed = _Relayed(hello.session, self)
+            # Under a new leader a thousand come in one report.
+            self.dispatcher.store.pacer.soon(partial(self._begin, relayed, hello))
+        for message in report.messages:
+            if (relayed_or_none := self._sessions.get(message.session)) is not None:
+                relayed_or_none.receive(message.message)
+        for number, version in zip(report.applied_sessions, report.applied_versions, strict=False):
+            if (relayed_or_none := self._sessions.get(number)) is not None:
+                relayed_or_none.applied(version)
+        for relayed in self._named(report.full):
+            relayed.pauses += 1
+        for relayed in self._named(report.free):
+            relayed.pauses -= 1
+            relayed.speak()
+        for relayed in self._named(report.ended):
+            relayed.close()
+
+    def _begin(self, relayed: _Relayed, hello: pb.RelayedHello) -> None:
+        # Unless the agent has left meanwhile.
+        if hello.session in self._sessions:
+            relayed.opening = asyncio.create_task(relayed.open(hello))
+
+    def _named(self, numbers: Iterable[int]) -> Iterable[_Relayed]:
+        return [relayed for number in numbers if (relayed := self._sessions.get(number)) is not None]
+
+    # ---- to the other manager
+
+    def tell(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
+        """`head` is None if the message has no beginning of its own."""
+        if not self._orders:
+            self._loop.call_soon(self._send)
+        key = (tail, head is None, is_end)
+        place = self._order_of.get(key, -1)
+        if place < self._latest.get(number, 0):
+            place = self._order_of[key] = len(self._orders)
+            self._orders.append(pb.RelayOrder(tail=tail, is_end=is_end))
+        self._latest[number] = place
+        order = self._orders[place]
+        order.sessions.append(number)
+        if head is not None:
+            order.heads.append(head)
+
+    def forget(self, number: int) -> None:
+        self._sessions.pop(number, None)
+
+    def _send(self) -> None:
+        orders, self._orders = self._orders, []
+        self._order_of.clear()
+        self._latest.clear()
+        for order in orders:
+            if len(order.tail) >= TAIL_BYTES_KEPT_MIN:
+                self._keep_tail(order)
+            self._write(order)
+
+    def _keep_tail(self, order: pb.RelayOrder) -> None:
+        known = self._tails.get(order.tail)
+        if known is not None:
+            order.ClearField("tail")
+            order.tail_number = known
+            return
+        self._tail_number += 1
+        self._tails[order.tail] = order.tail_number = self._tail_number
+        if len(self._tails) > TAILS_KEPT:
+            del self._tails[next(iter(self._tails))]
+
+    def _write(self, order: pb.RelayOrder) -> None:
+        self.write(framed(order.SerializeToString()))
+
+
+class _Relayed:
+    """One agent's session. Implements `session.Outlet`."""
+
+    def __init__(self, number: int, link: _Link) -> None:
+        self.pauses = 0
+        """How often the agent stopped reading, less how often it resumed: reports do not tell the order."""
+        self._number = number
+        self._link = link
+        self._dispatcher = link.dispatcher
+        self.session: Session | None = None
+        self.opening: asyncio.Task[None] | None = None
+
+    async def open(self, hello: pb.RelayedHello) -> None:
+        try:
+            first = pb.AgentMessage.FromString(hello.first)
+            session = await self._dispatcher.open(hello.node_id, hello.peer_address, first, self)
+        except SwarmletError as error:
+            self._say_why(error)
+            return
+        except Exception:
+            log.exception("the session of an agent failed", node=hello.node_id)
+            session = None
+        if session is None:
+            self._say_why(None)
+            return
+        self.session = session
+        if session.closed.is_set():
+            self.end()
+
+    # ---- what the agent says
+
+    def receive(self, message: bytes) -> None:
+        if self.session is None:
+            # An agent says nothing before it is answered, unless it does not keep to the protocol.
+            return
+        try:
+            self._dispatcher.receive(self.session, pb.AgentMessage.FromString(message))
+        except DecodeError:
+            self.session.close(InvalidArgument("the agent does not keep to the protocol"))
+
+    def heartbeat(self) -> None:
+        if self.session is not None:
+            self._dispatcher.receive_heartbeat(self.session)
+
+    def applied(self, version: int) -> None:
+        if self.session is not None:
+            self.session.applied(version)
+
+    def speak(self) -> None:
+        """Call when there is room again."""
+        if self.session is not None:
+            self._dispatcher.store.pacer.soon(self.session.speak)
+
+    def close(self) -> None:
+        """Call when the agent has gone."""
+        if self.session is not None:
+            self.session.close()
+            return
+        self._link.forget(self._number)
+        if self.opening is not None:
+            # It would end the session that the agent may have elsewhere by now.
+            self.opening.cancel()
+
+    def lose(self) -> None:
+        """Call when the other manager has gone, and the agent has to find another one."""
+        if self.session is not None:
+            self._dispatcher.expect_back(self.session)
+        self.close()
+
+    # ---- session.Outlet
+
+    @property
+    def is_full(self) -> bool:
+        return self.pauses > 0 or self._link.is_full
+
+    def send(self, *parts: bytes) -> None:
+        if parts[0].startswith(_SESSION_TAG):
+            parts = (*parts, self._link.links.leader)
+        if len(parts) == 1:
+            self._link.tell(self._number, None, parts[0])
+        else:
+            self._link.tell(self._number, parts[0], parts[1] if len(parts) == 2 else b"".join(parts[1:]))
+
+    def end(self) -> None:
+        session, self.session = self.session, None
+        if session is None:
+            # `open` then calls this again.
+            return
+        self._say_why(session.error)
+
+    def _say_why(self, error: Exception | None) -> None:
+        if not self._link.is_open:
+            return
+        reason = error if isinstance(error, SwarmletError) else Unavailable(ENDED)
+        self._link.tell(self._number, None, end_because(reason), is_end=True)
+        self._link.forget(self._number)

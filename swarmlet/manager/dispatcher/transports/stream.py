@@ -1,0 +1,197 @@
+"""Agents' sessions in large swarms: a connection each, on which both sides send framed messages.
+
+gRPC takes a millisecond of processor time for a message and its confirmation, which is too much for a
+thousand nodes. Certificates, messages and what they mean are the same. `dispatcher.transport_switch` decides
+which is used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
+from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Session
+from swarmlet.manager.dispatcher.transports.buffered_writer import MessageConnection
+from swarmlet.manager.dispatcher.transports.relay import Relay, RelayedSession
+from swarmlet.transport.authorization import Peer
+from swarmlet.transport.close_reason import ENDED, end_because
+from swarmlet.transport.framing import Frames
+from swarmlet.util.task_set import cancel
+
+GOODBYE_SECONDS = 1.0
+"""How long an agent may take to read why its session ends."""
+
+log = structlog.get_logger(__name__)
+
+
+class AgentStreams:
+    def __init__(self, relay: Relay, *, leader_address: Callable[[], str]) -> None:
+        """`leader_address` is where the present leader serves agents, or empty."""
+        self.relay = relay
+        self.leader_address = leader_address
+        self._open: dict[_Stream, None] = {}
+        self._newest: dict[str, _Stream] = {}
+
+    def accept(self, peer: Peer, peer_address: str) -> asyncio.Protocol:
+        """The protocol of a new connection from this node."""
+        stream = _Stream(peer, peer_address, self)
+        self._open[stream] = None
+        former = self._newest.get(peer.node_id)
+        self._newest[peer.node_id] = stream
+        if former is not None and former.session is None:
+            # A node has one connection at a time: an older one is left over from a daemon that has ended.
+            former.abort()
+        return stream
+
+    @property
+    def sessions(self) -> list[Session]:
+        """Those that this manager has as the leader."""
+        return [stream.session for stream in self._open if isinstance(stream.session, Session)]
+
+    def end_of(self, is_removed: Callable[[Peer], bool]) -> None:
+        """Closes connections of removed nodes that have no session; others are told in their session."""
+        for stream in list(self._open):
+            if stream.session is None and is_removed(stream.peer):
+                stream.abort()
+
+    def ended(self, stream: _Stream) -> None:
+        self._open.pop(stream, None)
+        if self._newest.get(stream.node_id) is stream:
+            del self._newest[stream.node_id]
+
+    async def close(self) -> None:
+        """Ends all sessions."""
+        streams = list(self._open)
+        for stream in streams:
+            stream.abort()
+        await cancel(*(stream.serving for stream in streams))
+
+
+class _Stream(MessageConnection):
+    """Implements `session.Outlet`."""
+
+    def __init__(self, peer: Peer, peer_address: str, streams: AgentStreams) -> None:
+        super().__init__()
+        self.peer = peer
+        self.node_id = peer.node_id
+        self._peer_address = peer_address
+        self._streams = streams
+        self._relay = streams.relay
+        self._loop = asyncio.get_running_loop()
+        self._frames = Frames()
+        self._first: asyncio.Future[pb.AgentMessage] = self._loop.create_future()
+        self.session: Session | RelayedSession | None = None
+        self._has_served = False
+        """Whether there was a session before: messages of that one may still arrive."""
+        self.serving = self._loop.create_task(self._serve())
+
+    def abort(self) -> None:
+        super().abort()
+        self.serving.cancel()
+
+    def end(self) -> None:
+        """Nothing: `_serve` sees that the session is closed."""
+
+    # ---- asyncio.Protocol
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self.session is not None:
+            self.session.speak()
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for frame in self._frames.feed(data):
+                self._take(frame)
+        except (DecodeError, ValueError) as error:
+            log.warning("an agent does not keep to the protocol", node=self.node_id, reason=str(error))
+            self.abort()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        if self.session is not None:
+            self.session.close()
+        else:
+            self.serving.cancel()
+
+    def _take(self, frame: bytes) -> None:
+        if isinstance(self.session, RelayedSession):
+            self.session.receive(frame)
+            return
+        message = pb.AgentMessage.FromString(frame)
+        if self.session is not None:
+            self._relay.dispatcher.receive(self.session, message)
+            return
+        is_beginning = not self._has_served or message.WhichOneof("message") in ("hello", "not_ready")
+        if is_beginning and not self._first.done():
+            self._first.set_result(message)
+            # An agent that hears nothing goes to another manager, and a thousand may have come at once.
+            self.send(HEARTBEAT_ACK)
+            # An agent says nothing more before it is answered, unless it does not keep to the protocol.
+            self._transport.pause_reading()
+
+    # ---- sessions
+
+    async def _serve(self) -> None:
+        """Serves one session after the other, if the agent keeps the connection until this manager leads."""
+        reason: SwarmletError = Unavailable(ENDED)
+        try:
+            while True:
+                first = await self._first
+                try:
+                    await self._hold_session(first)
+                    break
+                except NotLeader as error:
+                    self._refuse(NotLeader(error.leader_address or self._streams.leader_address()))
+        except SwarmletError as error:
+            reason = error
+        except Exception:
+            log.exception("the session of an agent failed", node=self.node_id)
+        finally:
+            self._say_goodbye(reason)
+            self._streams.ended(self)
+
+    async def _hold_session(self, first: pb.AgentMessage) -> None:
+        session = await self._relay.open(self.node_id, self._peer_address, first, self)
+        if session is None:
+            return
+        try:
+            self.session = session
+            self._go_on_reading()
+            await session.closed.wait()
+            error = session.error
+            is_deposed = isinstance(error, NotLeader) and not error.leader_address
+            if is_deposed and self._relay.is_wanted:
+                # The agent continues here: this manager leads again, or relays to the next leader.
+                raise NotLeader(self._relay.address)
+            if error is not None:
+                raise error
+        finally:
+            self.session = None
+            session.close()
+
+    def _refuse(self, reason: NotLeader) -> None:
+        """Tells who leads, and waits for the next hello."""
+        self._has_served = True
+        self._first = self._loop.create_future()
+        self._say_why(reason)
+        self._go_on_reading()
+
+    def _go_on_reading(self) -> None:
+        if not self.is_open:
+            raise Unavailable("the connection was lost")
+        self._transport.resume_reading()
+
+    def _say_why(self, reason: SwarmletError) -> None:
+        self.send(end_because(reason))
+
+    def _say_goodbye(self, reason: SwarmletError) -> None:
+        if self.is_open:
+            self._say_why(reason)
+            self._transport.close()
+            # Closing alone would wait for the other side to agree.
+            self._loop.call_later(GOODBYE_SECONDS, self._transport.abort)

@@ -1,0 +1,135 @@
+"""How a new task takes over from the old one of its slot, while both are wanted.
+
+The old one goes on until the new one has run for a moment. If it has to stop before the new one
+starts (`Task.takes_place_of`: the update order says so, or they cannot run at the same time), it
+goes on until the new one is prepared: an image that cannot be pulled then causes no downtime.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.departure import is_shutting_down
+from swarmlet.manager.allocator.requirements import is_allocated
+from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.context import SETTLE, Situation, SlotTasks
+from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
+from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, ended_by_itself, is_over, time_of
+from swarmlet.manager.reconcile import Plan
+from swarmlet.store.tables import data_of
+
+OVERLAP_MAX = timedelta(seconds=10)
+"""How long both run, at most, when no other slot waits for its turn in the update."""
+LEAVE_WAIT_MAX = timedelta(minutes=2)
+"""How long a task that has to leave its node serves on until its successor runs elsewhere."""
+
+
+def pair_of(s: Situation, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
+    """The task that the slot is to have, and the one that may serve until then. One must be wanted up."""
+    for task in slot.current:
+        moving = next((other for other in slot.current if task.moves_from == other.id), None)
+        if moving is not None:
+            is_moved = s.is_healthy(task) and not s.is_updating
+            return (task, moving if s.is_up(moving) else None) if is_moved else (moving, None)
+    new, *others = slot.current or slot.outdated
+    replaced = slot.outdated if slot.current else []
+    serving = [t for t in replaced if s.is_up(t)]
+    if slot.current or not s.is_updating:
+        # Else the update is about to give the slot its new task: one is enough to serve until then.
+        serving += (t for t in (*others, *replaced) if s.serves_while_leaving(t))
+    old = next(iter(serving), None)
+    if s.is_paused and slot.current and old is not None and s.is_up(old) and not _has_taken_over(s, new):
+        # While the update is paused, its tasks do not replace one that serves.
+        return old, None
+    return new, old
+
+
+def _has_taken_over(s: Situation, task: pb.Task) -> bool:
+    return restart.has_done_its_work(task) or (
+        task.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(task)
+    )
+
+
+def goes_on(s: Situation, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
+    """Whether the old task of a pair stays for now."""
+    if restart.has_done_its_work(new):
+        return False
+    is_leaving = s.node_fit(old) is NodeFit.LEAVING
+    if is_leaving and (new.takes_place_of or s.serves_while_leaving(new)):
+        # If the old one has to stop first, it leaves a drained node at once. If both have to leave their
+        # nodes, one is enough to serve until the next one runs.
+        return False
+    if not s.is_healthy(new):
+        return not is_leaving or _may_leave_later(s, new, plan)
+    if new.status.state == pb.TASK_STATE_RUNNING:
+        overlap = max(SETTLE, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE
+        until = time_of(new.running_since) + overlap
+        if is_over(until, overlap, s.now):
+            return False
+        plan.look_again_at(until)
+        return True
+    if is_leaving:
+        return _may_leave_later(s, new, plan)
+    if new.status.state == pb.TASK_STATE_NEW and new.status.err and is_allocated(s.view, s.service):
+        # The networks have no address for both.
+        return False
+    if not new.takes_place_of or not _is_prepared(s, new) or s.takeovers_left <= 0:
+        return True
+    s.takeovers_left -= 1
+    return False
+
+
+def _may_leave_later(s: Situation, new: pb.Task, plan: Plan) -> bool:
+    until = time_of(new.created_at) + LEAVE_WAIT_MAX
+    plan.look_again_at(until)
+    # A drained node is emptied even if no other node can run its tasks.
+    has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
+    return not has_no_node and not is_over(until, LEAVE_WAIT_MAX, s.now)
+
+
+def _is_prepared(s: Situation, task: pb.Task) -> bool:
+    return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, s.now)
+
+
+def count_takeovers(s: Situation, slots: Iterable[SlotTasks]) -> None:
+    """Sets how many more slots may now be without a running task because of an update.
+
+    The update begins with no more slots at a time than that. But slots whose new image was missing when
+    their turn came are all prepared at the moment when it is there.
+    """
+    changing = sum(_is_changing(s, slot) for slot in slots)
+    s.takeovers_left = (s.update_config.parallelism or len(s.view.tasks)) - changing
+
+
+def _is_changing(s: Situation, slot: SlotTasks) -> bool:
+    if not slot.current or any(map(s.is_up, slot.outdated)):
+        return False
+    new = slot.current[0]
+    return bool(new.takes_place_of) and _is_prepared(s, new) and new.status.state < pb.TASK_STATE_RUNNING
+
+
+def may_be_joined(s: Situation, leaving: pb.Task, slot: SlotTasks) -> bool:
+    """Whether a task that has to leave its node runs until its successor does, as in an update.
+
+    Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
+    replaces still serves.
+    """
+    if not (s.starts_first or _is_evacuated(s, leaving)) or not s.serves_while_leaving(leaving):
+        return False
+    if any(task is not leaving and s.is_healthy(task) for task in slot.outdated):
+        return False
+    return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)
+
+
+def _is_evacuated(s: Situation, task: pb.Task) -> bool:
+    """Whether the task's host shuts down, and one more of its kind does no harm.
+
+    All replicas may be on that host. A single one, or one with data, may rely on never running twice.
+    """
+    node = s.view.nodes.get(task.node_id)
+    is_one_of_many = (
+        s.service.spec.mode.replicated.replicas > 1 and not data_of(task) and not is_exclusive(task)
+    )
+    return node is not None and is_shutting_down(node) and is_one_of_many

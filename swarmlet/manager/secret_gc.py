@@ -1,0 +1,66 @@
+"""Deletes earlier versions of secrets and configs once no service could roll back to them.
+
+`control.resources.secrets_configs` creates these versions. Keys: ("secret" or "config", id).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.manager.reconcile import Key, Plan, edit
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables, kind_of
+from swarmlet.store.watch import Change
+
+
+class OldVersions:
+    name = "old-versions"
+
+    def keys(self, change: Change) -> Iterable[Key]:
+        match change.current:
+            case pb.Service():
+                return _references(change.old) - _references(change.new)
+            case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
+                return [(kind_of(found), found.id)]
+        return []
+
+    def all_keys(self, view: Tables) -> Iterator[Key]:
+        yield from (("secret", secret.id) for secret in view.secrets if secret.replaced_by)
+        yield from (("config", config.id) for config in view.configs if config.replaced_by)
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+        match key:
+            case (str(word), str(object_id)) if _unused(view, word, object_id) is not None:
+                return Plan([_forget(word, object_id)])
+        return Plan()
+
+
+@edit
+def _forget(tx: Transaction, word: str, object_id: str) -> None:
+    found = _unused(tx.view, word, object_id)
+    if found is not None:
+        tx.delete(type(found), object_id)
+
+
+def _unused(view: Tables, word: str, object_id: str) -> Any:
+    """The object, if it is an earlier version that no service uses."""
+    found = view.table_of_kind(word).get(object_id)
+    if found is None or not found.replaced_by:
+        return None
+    users = view.services.count(word, object_id) + view.services.count(f"previous_{word}", object_id)
+    return None if users else found
+
+
+def _references(service: object) -> set[Key]:
+    """What the service uses now, and what it would use again after a rollback."""
+    if not isinstance(service, pb.Service):
+        return set()
+    found: set[Key] = set()
+    for spec in (service.spec, service.previous_spec):
+        container = spec.task_template.container_spec
+        found.update(("secret", secret.secret_id) for secret in container.secrets)
+        found.update(("config", config.config_id) for config in container.configs)
+    return found

@@ -1,0 +1,202 @@
+"""Carries out moves of volumes on the leader: stops the users, copies, verifies, and moves the claim.
+
+The claim names the source until the copy is verified and on the target's disk, and the target from then on.
+So whatever fails, tasks run on exactly one complete copy. A new leader copies again from the start.
+The data passes through the leader, because agents only open connections to managers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from datetime import datetime
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.taskstate import is_occupying, is_wanted_up
+from swarmlet.api.volumes import VolumeKey, is_moving
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.resources.volume_calls import call_node
+from swarmlet.manager.orchestrator.context import Situation
+from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.volumes import users_of, write_claim
+from swarmlet.store.watch import WatchOverflow
+from swarmlet.util.task_set import Background, first_of
+
+PROGRESS_SECONDS = 0.5
+RETRY_SECONDS = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+async def keep_moving(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
+    """Runs until cancelled."""
+    moves = Background()
+    running: dict[str, asyncio.Task[None]] = {}
+    try:
+        with store.watching(lambda change: isinstance(change.current, pb.VolumeClaim)) as watcher:
+            while True:
+                attempts = {_attempt(c): c for c in store.view.volume_claims.find("moving", True)}
+                running = {key: task for key, task in running.items() if key in attempts}
+                for key in attempts.keys() - running.keys():
+                    running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
+                with suppress(WatchOverflow):
+                    await watcher.next()
+    finally:
+        await moves.cancel()
+
+
+def _attempt(claim: pb.VolumeClaim) -> str:
+    return f"{claim.id} {claim.move.operation_id}"
+
+
+class _Move:
+    def __init__(
+        self, store: Store, agents: AgentCaller, claim: pb.VolumeClaim, now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
+        self._agents = agents
+        self._claim = claim
+        self._key = VolumeKey(claim.spec.name, claim.spec.replica)
+        self._source, self._target = claim.spec.node_id, claim.move.target_node_id
+        self._now = now
+        self._state = pb.VOLUME_MOVE_STATE_STOPPING
+        self._copied_bytes = 0
+
+    async def run(self) -> None:
+        try:
+            for ended in await first_of(self._copy_when_unused(), self._report()):
+                ended.result()
+            await self._store.update(self._finish)
+            log.info("volume moved", volume=self._key.name, to=self._store.view.hostname(self._target))
+        except SwarmletError as error:
+            await self._give_up(error.message)
+        except Exception as error:
+            log.exception("a move failed", volume=self._key.name)
+            await self._give_up(f"internal error ({type(error).__name__}); see the leader's log")
+
+    async def _copy_when_unused(self) -> None:
+        await self._stop_users()
+        self._state = pb.VOLUME_MOVE_STATE_COPYING
+        inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
+        checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        for ended in await first_of(self._read(inputs, checksum), self._write(inputs, checksum)):
+            ended.result()
+
+    async def _stop_users(self) -> None:
+        """Replaces them, whatever their restart policy: the scheduler keeps the new tasks waiting."""
+        view = self._store.view
+        with self._store.watching(lambda change: isinstance(change.current, (pb.Task, pb.Node))) as watcher:
+            while users := [
+                t for t in users_of(view, self._key) if t.node_id == self._source and is_occupying(t)
+            ]:
+                node = view.nodes.get(self._source)
+                if node is None or node.status.state == pb.NODE_STATE_DOWN:
+                    raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
+                await self._store.batch(
+                    replace(Situation(view, service, self._now()), task)
+                    for task in users
+                    if is_wanted_up(task) and (service := view.services.get(task.service_id)) is not None
+                )
+                with suppress(WatchOverflow):
+                    await watcher.next()
+
+    async def _read(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
+        """Ends only by an error: the move is over when the target says so."""
+        async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as answers:
+            async for answer in answers:
+                if answer.data:
+                    self._copied_bytes += len(answer.data)
+                    await inputs.put(pb.ExecInput(stdin=answer.data))
+                elif answer.is_done:
+                    self._state = pb.VOLUME_MOVE_STATE_VERIFYING
+                    await inputs.put(pb.ExecInput(stdin_closed=True))
+                elif answer.checksum:
+                    checksum.set_result(answer.checksum)
+        if not checksum.done():
+            raise FailedPrecondition(f"node {self._claim.spec.hostname} did not finish the copy")
+        await asyncio.Future()
+
+    async def _write(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
+        async def queued() -> AsyncIterator[pb.ExecInput]:
+            while True:
+                yield await inputs.get()
+
+        call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=self._claim.move.labels))
+        async with aclosing(self._call(self._target, call, queued())) as answers:
+            async for answer in answers:
+                if answer.checksum:
+                    if answer.checksum != await checksum:
+                        raise FailedPrecondition(
+                            "the copy differs from the original: something wrote to the volume meanwhile, "
+                            "or the target's file system cannot store all of its attributes"
+                        )
+                    await inputs.put(pb.ExecInput(commit=True))
+                elif answer.is_done:
+                    return
+        raise FailedPrecondition(f"node {self._store.view.hostname(self._target)} did not finish the copy")
+
+    async def _report(self) -> None:
+        """Stores the progress for whoever watches. Raises FailedPrecondition when a user cancels the move."""
+
+        def report(tx: Transaction) -> None:
+            claim = self._current(tx)
+            if (claim.move.state, claim.move.copied_bytes) != (self._state, self._copied_bytes):
+                with tx.edit(claim) as changed:
+                    changed.move.state, changed.move.copied_bytes = self._state, self._copied_bytes
+
+        while True:
+            await asyncio.sleep(PROGRESS_SECONDS)
+            await self._store.update(report)
+
+    def _finish(self, tx: Transaction) -> None:
+        claim, node = self._current(tx), tx.get(pb.Node, self._target)
+        if node is None:
+            raise FailedPrecondition("the target node was removed")
+        with tx.edit(claim) as changed:
+            changed.move.state, changed.move.copied_bytes = pb.VOLUME_MOVE_STATE_DONE, self._copied_bytes
+        write_claim(tx, self._key, node, has_data=True)
+
+    def _current(self, tx: Transaction) -> pb.VolumeClaim:
+        claim = tx.get(pb.VolumeClaim, self._claim.id)
+        if claim is None or not self._is_mine(claim) or claim.move.is_cancelled:
+            raise FailedPrecondition("the move was cancelled")
+        return claim
+
+    def _is_mine(self, claim: pb.VolumeClaim) -> bool:
+        return is_moving(claim) and _attempt(claim) == _attempt(self._claim)
+
+    async def _give_up(self, reason: str) -> None:
+        has_failed = False
+
+        def fail(tx: Transaction) -> None:
+            nonlocal has_failed
+            claim = tx.get(pb.VolumeClaim, self._claim.id)
+            # The last step may have been committed although its answer was lost.
+            if claim is not None and (has_failed := self._is_mine(claim)):
+                with tx.edit(claim) as changed:
+                    changed.move.state, changed.move.error = pb.VOLUME_MOVE_STATE_FAILED, reason
+
+        while True:
+            try:
+                await self._store.update(fail)
+                break
+            except SwarmletError:
+                await asyncio.sleep(RETRY_SECONDS)
+        if not has_failed:
+            return
+        log.warning("volume not moved", volume=self._key.name, reason=reason)
+        # Mostly there is nothing to remove. If the target is away, the next attempt replaces its copy.
+        with suppress(SwarmletError):
+            async for _ in self._call(self._target, pb.VolumeCall(remove=True)):
+                pass
+
+    def _call(
+        self, node_id: str, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput] | None = None
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        call.name, call.move_id = self._key.name, self._claim.move.id
+        return call_node(self._store.view, self._agents, node_id, call, inputs)

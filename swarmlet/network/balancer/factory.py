@@ -1,0 +1,87 @@
+"""Which back end balances service addresses on this node. Asked once, when the node sets up its networks."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.balancer.ipvs import IpvsBalancer, has_ipvs_rules
+from swarmlet.network.balancer.nftables import (
+    IPV4,
+    IPV6,
+    NftablesBalancer,
+    NftablesOfFamily,
+    has_nftables_rules,
+)
+from swarmlet.network.netfilter.iptables import has_iptables
+from swarmlet.network.netfilter.libnftables import why_no_ipv6
+from swarmlet.network.netlink.ipvs import has_settings
+from swarmlet.network.virtual_services import Balancer, DualStack
+
+AUTO = "auto"
+_MODPROBE_SECONDS_MAX = 30.0
+
+log = structlog.get_logger(__name__)
+
+
+class Choice(NamedTuple):
+    name: str
+    """As in `network.virtual_services.Balancer`, shown to users."""
+    make: Callable[[], Balancer]
+    """To be called in the namespace where the balancer is to work.
+
+    A container that already has the other balancer keeps it, and with it its connections.
+    """
+    balances_ipv6: bool
+
+
+def choose_balancer(wanted: str = AUTO) -> Choice:
+    """The `wanted` one; by default IPVS if the kernel and the programs support it, else nftables.
+
+    nftables balances IPv6 in both cases. Blocking. Raises FailedPrecondition when the host has no such one.
+    """
+    why_not = why_no_ipv6()
+    if why_not:
+        log.warning(
+            "IPv6 addresses of services do not work on this node; their names resolve to IPv4 only",
+            reason=why_not,
+        )
+    nftables = partial(NftablesOfFamily, IPV4) if why_not else NftablesBalancer
+
+    def ipvs() -> Balancer:
+        return IpvsBalancer() if why_not else DualStack(IpvsBalancer(), NftablesOfFamily(IPV6))
+
+    def ipvs_first() -> Balancer:
+        return ipvs() if has_settings() and not has_nftables_rules() else nftables()
+
+    def nftables_first() -> Balancer:
+        return ipvs() if has_ipvs_rules() else nftables()
+
+    if wanted != "nftables":
+        try:
+            return Choice(_try_ipvs().name, ipvs_first, not why_not)
+        except (FailedPrecondition, OSError) as error:
+            if wanted != AUTO:
+                raise
+            log.info("IPVS cannot balance on this node", reason=str(error))
+    return Choice(NftablesBalancer().name, nftables_first, not why_not)
+
+
+def _try_ipvs() -> Balancer:
+    if not has_iptables():
+        # Hosts whose engine uses nftables itself may lack it.
+        raise FailedPrecondition("the program iptables is missing; install the package iptables")
+    if not Path("/proc/net/ip_vs").exists():
+        # Unlike the other modules, the kernel does not load this one by itself. A failure shows below.
+        with suppress(OSError, subprocess.TimeoutExpired):
+            subprocess.run(
+                ["modprobe", "ip_vs"], capture_output=True, check=False, timeout=_MODPROBE_SECONDS_MAX
+            )
+    return IpvsBalancer()

@@ -1,0 +1,230 @@
+"""The cluster's networks in this node's kernel.
+
+`KernelPlane` is what the agent uses with a Docker Engine, on kernels that can do it. It puts together the
+`driver`, through which the engine plugs containers in, and the `reconciler`, which makes the kernel match the
+managers' endpoint table. Every few seconds it repairs what other programs have changed in the kernel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address
+from operator import attrgetter
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.networks import ENGINE_DRIVER
+from swarmlet.network.attachments import Attachments
+from swarmlet.network.balancer.factory import AUTO
+from swarmlet.network.diagnostics.report import Faults, Vantage, examine
+from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
+from swarmlet.network.leftovers import remove_former_nodes
+from swarmlet.network.netlink.namespaces import is_sandbox
+from swarmlet.network.overlay.encryption import can_encrypt
+from swarmlet.network.overlay.overlays import Overlays, can_overlay
+from swarmlet.network.plugin.driver import OverlayDriver
+from swarmlet.network.plugin.server import DIRECTORY, DockerPlugin
+from swarmlet.network.proxy.port_probes import needs_another_look, put_right
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.reconciler import Reconciler
+from swarmlet.network.sandboxes import Sandboxes
+from swarmlet.network.table import EndpointTable
+from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Balancer
+from swarmlet.util.task_set import cancel
+
+__all__ = ["KernelPlane", "can_encrypt", "can_overlay", "remove_former_nodes"]
+
+REPAIR_SECONDS = 5.0
+UNTOLD = "no manager has told this node of its networks yet"
+
+log = structlog.get_logger(__name__)
+
+
+class KernelPlane:
+    """One event loop.
+
+    `start` comes first. After `close` everything in the kernel goes on working, until a successor takes over.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: str,
+        address: IPv4Address,
+        state: Path,
+        make_balancer: Callable[[], Balancer],
+        ports: PortProxy,
+        rng: random.Random,
+        overlays: Overlays | None = None,
+        plugins: Path = DIRECTORY,
+        without_encryption: str = "",
+        balances_ipv6: bool = True,
+        guests_changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`address`: of this node, for VXLAN packets. `state`: a file of its own. `ports` publishes what the
+        kernel does not. `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt,
+        empty if it can. `balances_ipv6`: whether the balancers take IPv6 services."""
+        self._node_id = node_id
+        self._address = address
+        self._rng = rng
+        self._overlays = overlays = overlays or Overlays(node_id)
+        self._ports = PublishedPorts(node_id, overlays.attach, ports)
+        self._attachments = attachments = Attachments(state)
+        self._sandboxes = Sandboxes(
+            attachments, node_id=node_id, make_balancer=make_balancer, rng=rng, guests_changed=guests_changed
+        )
+        self._reconciler = Reconciler(
+            attachments,
+            overlays,
+            self._ports,
+            self._sandboxes,
+            node_id=node_id,
+            address=address,
+            without_encryption=without_encryption,
+            balances_ipv6=balances_ipv6,
+        )
+        self.driver = OverlayDriver(attachments, overlays, self._sandboxes, self._reconciler, guests_changed)
+        self._plugin = DockerPlugin(self.driver, name=ENGINE_DRIVER, directory=plugins)
+        self._repairing: asyncio.Task[None] | None = None
+        self.repaired = self._reconciler.repaired
+        """What other programs had changed in the kernel since the start, by kind: the kinds of
+        `network.overlay_spec.Repairs` and `Sandbox.sync`, `interface` and `published_port`."""
+        self.dns_counts = self._sandboxes.dns_counts
+        self.sync_seconds = self._reconciler.sync_seconds
+        """How long it took to write, or to check, everything that the kernel has of these networks."""
+
+    async def start(self, remembered: EndpointTable | None = None, *, balancer: str = AUTO) -> None:
+        """Takes over what a predecessor left. Raises FailedPrecondition when the engine cannot be served.
+
+        `remembered`: the predecessor's last table. Names are answered from it until `apply`; the kernel stays
+        as it is. `balancer`: the back end for published ports.
+        """
+        await asyncio.to_thread(self._attachments.load)
+        if remembered is not None:
+            await self._reconciler.remember(remembered)
+        await self._sandboxes.read_nameservers()
+        await self._ports.start(balancer)
+        try:
+            await self._plugin.start()
+        except BaseException:
+            await self._plugin.close()
+            await self._overlays.close()
+            raise
+        for joined in self._attachments.all():
+            if joined.sandbox and is_sandbox(Path(joined.sandbox)):
+                self._sandboxes.enter(joined)
+        self._repairing = asyncio.create_task(self._keep_repaired())
+
+    async def apply(self, table: EndpointTable) -> None:
+        """As `ServiceProxy.apply`."""
+        self._reconciler.table = table
+        await asyncio.gather(self._reconciler.sync(verify=False), self._ports.apply(table))
+        await self._sandboxes.wait_for_connections()
+
+    def guests(self) -> Sequence[pb.Guest]:
+        """The containers here that no task made, as far as the engine has reported them."""
+        joined = sorted(self._attachments.all(), key=attrgetter("endpoint"))
+        return [
+            pb.Guest(
+                endpoint_id=each.endpoint,
+                network_id=each.network_id,
+                address=each.address,
+                address6=each.address6,
+            )
+            for each in joined
+            if each.is_guest
+        ]
+
+    def task_addresses(self) -> set[tuple[str, str]]:
+        """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
+        tasks = (each for each in self._attachments.all() if each.sandbox and not each.is_guest)
+        return {(each.network_id, each.address.partition("/")[0]) for each in tasks}
+
+    def key_use(self) -> tuple[int, int]:
+        """As `Overlays.key_use`."""
+        return self._overlays.key_use()
+
+    async def traffic(self) -> Mapping[tuple[str, str], Traffic]:
+        """The traffic of published ports, as `PublishedPorts.traffic`, and of virtual IPs, by `AtAddress`."""
+        table = self._reconciler.table
+        if table is None:
+            return {}
+        return {**await self._sandboxes.traffic(), **await self._ports.traffic(table)}
+
+    def errors(self) -> Sequence[str]:
+        error = self._reconciler.error
+        return [*([error] if error else []), *self._ports.embedded.errors()]
+
+    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        """Reports what is wrong, for a manager. Takes some seconds."""
+        faults = Faults()
+        table = self._reconciler.table or EndpointTable()
+        with suppress(SwarmletError, OSError):
+            # What the kernel refuses is reported with `errors`.
+            await self._reconciler.sync(verify=False)
+        # Before anything is repaired, to find what clients have experienced.
+        probe = partial(
+            probe_published, table, self._ports, examination, node_id=self._node_id, address=self._address
+        )
+        ports = await probe()
+        repaired = self.repaired["published_port"]
+        if needs_another_look(ports) or examination.network_ids:
+            with suppress(SwarmletError, OSError):
+                await self._reconciler.sync(verify=True, faults=faults)
+        if needs_another_look(ports):
+            again = await probe()
+            ports = put_right(ports, again) if self.repaired["published_port"] > repaired else again
+        report = pb.NetworkReport()
+        if examination.network_ids or not examination.service_id:
+            report = await examine(
+                examination,
+                node_id=self._node_id,
+                address=self._address,
+                table=table,
+                faults=faults,
+                containers=[
+                    Vantage(sandbox.run, dict(sandbox.callers), addresses6=dict(sandbox.callers6))
+                    for sandbox in self._sandboxes.opened()
+                ],
+                rng=self._rng,
+            )
+        report.errors.extend(self.errors() if self._reconciler.table is not None else [UNTOLD])
+        report.MergeFrom(ports)
+        return report
+
+    async def clear(self) -> None:
+        """Takes everything out of the kernel: the node has left, and its containers are gone."""
+        await self._reconciler.clear()
+
+    async def rest(self) -> None:
+        """Stops the repairs: from here on, changes are made by a successor."""
+        await cancel(self._repairing)
+
+    async def close(self) -> None:
+        await self.rest()
+        await self._plugin.close()
+        await self._sandboxes.close()
+        await self._overlays.close()
+        await self._ports.close()
+
+    async def _keep_repaired(self) -> None:
+        while True:
+            await asyncio.sleep(REPAIR_SECONDS)
+            try:
+                await self.driver.forget_gone()
+                await self._plugin.stay_reachable()
+                await self._sandboxes.read_nameservers()
+                await self._reconciler.sync(verify=True)
+            except (SwarmletError, OSError) as error:
+                log.debug("repair failed, trying again soon", error=str(error))
+            except Exception:
+                # A defect must not leave the node without its repairs.
+                log.exception("cannot repair the kernel's networks")

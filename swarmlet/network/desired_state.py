@@ -1,0 +1,287 @@
+"""What the endpoint table means for one node: its overlays, service addresses and names. Pure."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address
+from operator import attrgetter
+
+from swarmlet.api import networks, pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.port_targets import routed_ports, targets_in_task
+from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
+from swarmlet.network.ingress.isolation import TargetPort
+from swarmlet.network.overlay_spec import (
+    EncryptionKeys,
+    Interface,
+    OverlayPeer,
+    OverlaySpec,
+    mac_of,
+)
+from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.network.traffic import AtAddress
+from swarmlet.network.virtual_services import Address, VirtualService
+
+
+@dataclass(frozen=True)
+class _Served:
+    """One virtual IP, with backends of its family."""
+
+    virtual_ip: Address
+    active: tuple[Address, ...]
+    draining: tuple[Address, ...]
+
+
+@dataclass(frozen=True)
+class _OnNetwork:
+    """One service on one network."""
+
+    network_id: str
+    served: tuple[_Served, ...]
+    places: tuple[tuple[str, IPv4Address, str, tuple[Address, ...]], ...]
+    """For all its tasks, in every state: node, address, hardware address, addresses of both families."""
+    draining: tuple[tuple[str, IPv4Address], ...]
+    """Node and address of the draining tasks."""
+    named: NamedService
+    service_id: str
+    targets: frozenset[TargetPort]
+    """What its published ports lead to in a task."""
+    other_targets: Mapping[IPv4Address, frozenset[TargetPort]]
+    """The same for tasks from before an update, by their addresses."""
+
+
+@dataclass(frozen=True)
+class _Task:
+    """One task on one network."""
+
+    endpoint: pb.TaskEndpoint
+    own: IPv4Address
+    """The address that identifies it on its node."""
+    addresses: tuple[Address, ...]
+    """That one, and an IPv6 address if the network has them."""
+
+
+class Reader:
+    """Reads one table after the other."""
+
+    def __init__(self, *, without_ipv6: bool = False) -> None:
+        """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
+        self._services = ServiceReader(lambda service: list(_on_networks(service, without_ipv6=without_ipv6)))
+
+    def read(self, table: EndpointTable) -> Intended:
+        found: dict[str, list[_OnNetwork]] = defaultdict(list)
+        for on_networks in self._services.read(table.services):
+            for each in on_networks:
+                found[each.network_id].append(each)
+        return Intended(table, found, _name_table(table, found))
+
+
+@dataclass(frozen=True)
+class Intended:
+    table: EndpointTable
+    _services: Mapping[str, Sequence[_OnNetwork]]
+    """By network."""
+    names: NameTable
+    ways_back: Sequence[IPv4Address] | None = None
+    """As `sandbox.Wanted.ways_back`; None if no task needs to see its clients' addresses."""
+
+    def overlay_specs(
+        self, node_id: str, attached: Mapping[str, Collection[IPv4Address]]
+    ) -> list[OverlaySpec]:
+        """The overlays of one node. `attached`: network id -> its containers' addresses."""
+        vteps = {n.node_id: vtep_of(n) for n in self.table.nodes.values() if n.node_id != node_id}
+        specs = []
+        for network in self.table.networks.values():
+            vni = networks.vxlan_id(network)
+            if not vni:
+                continue
+            specs.append(
+                OverlaySpec(
+                    network_id=network.id,
+                    vni=vni,
+                    port=networks.vxlan_port(network),
+                    gateways=frozenset(_gateways(network)),
+                    peers=frozenset(self._peers(network, vteps)),
+                    mtu=_mtu(network),
+                    encrypted=networks.is_encrypted(network),
+                    attachments=frozenset(map(mac_of, attached.get(network.id, ()))),
+                )
+            )
+        return specs
+
+    def encryption_keys(self) -> EncryptionKeys | None:
+        told = self.table.overlay_keys
+        if told is None:
+            return None
+        return EncryptionKeys(told.primary, {key.clock: key.secret for key in told.keys})
+
+    def virtual_services(
+        self, callers: Mapping[str, IPv4Address], callers6: Mapping[str, IPv6Address] | None = None
+    ) -> list[VirtualService]:
+        """What is balanced for a container with these addresses: network id -> its own address there."""
+        return [
+            VirtualService(served.virtual_ip, caller, _turned(served.active, caller), served.draining)
+            for of in (callers, callers6 or {})
+            for network_id, caller in of.items()
+            for service in self._services.get(network_id, ())
+            for served in service.served
+            if served.virtual_ip.version == caller.version
+        ]
+
+    def virtual_ips(self) -> dict[tuple[str, Address], AtAddress]:
+        """The service of each virtual IP. The key has the network's id, since networks may overlap."""
+        return {
+            (network.id, served.virtual_ip): AtAddress(service.named.name, network.spec.name)
+            for network in self.table.networks.values()
+            for service in self._services.get(network.id, ())
+            for served in service.served
+        }
+
+    def has(self, network_id: str, node_id: str, address: IPv4Address) -> bool:
+        """Whether the managers know of a container with that address there."""
+        services = self._services.get(network_id, ())
+        return any((node_id, address) == place[:2] for each in services for place in each.places)
+
+    def target_ports(self, address: IPv4Address, service_id: str) -> frozenset[TargetPort]:
+        """What published ports lead to in the task with this address on the ingress network.
+
+        `service_id`: finds the ports of a task that is not in the table yet; empty if unknown.
+        """
+        for service in self._services.get(self.table.ingress_id, ()):
+            if service.service_id == service_id or (not service_id and address in service.named.members):
+                return service.other_targets.get(address, service.targets)
+        return frozenset()
+
+    def draining(self, node_id: str) -> set[IPv4Address]:
+        """The addresses of the node's tasks that keep their connections and get no new ones."""
+        return {
+            address
+            for services in self._services.values()
+            for service in services
+            for node, address in service.draining
+            if node == node_id
+        }
+
+    def _peers(self, network: pb.Network, vteps: Mapping[str, IPv4Address | None]) -> Iterator[OverlayPeer]:
+        for service in self._services.get(network.id, ()):
+            for node_id, _, mac, addresses in service.places:
+                vtep = vteps.get(node_id)
+                if vtep is not None:
+                    yield from (OverlayPeer(each, mac, vtep) for each in addresses)
+        if not network.spec.ingress:
+            return
+        for node in self.table.nodes.values():
+            vtep = vteps.get(node.node_id)
+            if vtep is not None and node.ingress_address:
+                address = IPv4Interface(node.ingress_address).ip
+                yield OverlayPeer(address, mac_of(address), vtep)
+
+
+def _name_table(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork]]) -> NameTable:
+    found = []
+    for network in table.networks.values():
+        if not network.spec.ingress:
+            named = sorted((each.named for each in services.get(network.id, ())), key=attrgetter("name"))
+            stack = network.spec.labels.get(STACK_LABEL, "")
+            found.append(
+                NamedNetwork(network.id, network.spec.name, tuple(named), stack, network.spec.internal_only)
+            )
+    return NameTable(found)
+
+
+def _turned(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ...]:
+    """Rotates the backends by caller: each balances on its own, and all would begin with the same backend."""
+    turn = int(caller) % len(backends) if backends else 0
+    return backends[turn:] + backends[:turn]
+
+
+def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[_OnNetwork]:
+    told = {network.network_id: network for network in service.networks}
+    tasks: dict[str, list[_Task]] = defaultdict(list)
+    for endpoint in service.endpoints:
+        for place in endpoint.networks:
+            addresses = [ipaddress.ip_interface(text).ip for text in place.addresses]
+            own = next((each for each in addresses if isinstance(each, IPv4Address)), None)
+            if own is not None:
+                tasks[place.network_id].append(_Task(endpoint, own, tuple(addresses)))
+    targets = _targets(service, service.ports)
+    for network_id in dict.fromkeys((*told, *tasks)):
+        network = told.get(network_id, pb.ServiceNetwork())
+        here = tasks[network_id]
+        active = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_ACTIVE]
+        draining = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_DRAINING]
+        texts = (network.virtual_ip, "" if without_ipv6 else network.virtual_ip6)
+        virtual_ips = tuple(ipaddress.ip_interface(text).ip for text in texts if text)
+        yield _OnNetwork(
+            network_id=network_id,
+            served=tuple(
+                _Served(vip, _addresses(active, vip.version), _addresses(draining, vip.version))
+                for vip in virtual_ips
+            ),
+            places=tuple((t.endpoint.node_id, t.own, mac_of(t.own), t.addresses) for t in here),
+            draining=tuple((t.endpoint.node_id, t.own) for t in draining),
+            named=NamedService(
+                name=service.service_name,
+                aliases=tuple(network.aliases),
+                virtual_ips=virtual_ips,
+                tasks=tuple(_named(service, task) for task in active),
+                starting=tuple(_named(service, task) for task in here if task.endpoint.has_begun),
+                stack=service.stack,
+                members=tuple(address for task in here for address in task.addresses),
+            ),
+            service_id=service.service_id,
+            targets=targets,
+            other_targets={t.own: _targets(service, t.endpoint.ports) for t in here if t.endpoint.ports},
+        )
+
+
+def _targets(service: pb.ServiceEndpoints, own: Iterable[pb.PortConfig]) -> frozenset[TargetPort]:
+    """What the service's published ports lead to in a task that was made with the ports `own`."""
+    target_of = targets_in_task(own)
+    return frozenset(
+        TargetPort(word_of(pb.PortProtocol, port.protocol), target)
+        for port in routed_ports(service.ports)
+        if (target := target_of(port)) is not None
+    )
+
+
+def _named(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
+    if service.service_id.startswith(networks.GUEST_PREFIX):
+        return NamedTask((service.service_name,), task.addresses)
+    # The container's name on its node.
+    endpoint = task.endpoint
+    name = f"{service.service_name}.{endpoint.slot or endpoint.node_id}.{endpoint.task_id}"
+    return NamedTask((name, endpoint.hostname) if endpoint.hostname else (name,), task.addresses)
+
+
+def _addresses(tasks: Iterable[_Task], version: int) -> tuple[Address, ...]:
+    """The tasks' addresses of that IP version, sorted."""
+    return tuple(sorted({a for task in tasks for a in task.addresses if a.version == version}, key=int))
+
+
+def vtep_of(node: pb.NodeAddress) -> IPv4Address | None:
+    try:
+        return IPv4Address(node.address)
+    except ValueError:
+        return None
+
+
+def _gateways(network: pb.Network) -> Iterator[Interface]:
+    for config in networks.ipam_configs(network):
+        if config.gateway and config.subnet:
+            subnet = ipaddress.ip_network(config.subnet)
+            yield ipaddress.ip_interface(f"{config.gateway.partition('/')[0]}/{subnet.prefixlen}")
+
+
+def _mtu(network: pb.Network) -> int:
+    """The containers' MTU if the network's options give the path's, else 0."""
+    text = network.spec.driver_configuration.options.get(networks.MTU_OPTION, "")
+    if not text.isdecimal() or int(text) < networks.IPV4_MTU_MIN:
+        return 0
+    # Earlier versions accepted values that leave less.
+    least = networks.IPV6_MTU_MIN if network.spec.ipv6_enabled else networks.IPV4_MTU_MIN
+    return max(int(text) - networks.overhead_bytes(encrypted=networks.is_encrypted(network)), least)

@@ -1,0 +1,1 @@
+"""This node's part of `network diagnose`: drift in its kernel, and probes from its namespaces."""

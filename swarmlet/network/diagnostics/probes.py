@@ -1,0 +1,238 @@
+"""Probes from inside of network namespaces: echo requests, DNS, TCP.
+
+A socket belongs to the namespace in which it was made. So that namespace's thread makes it, and the event
+loop uses it. The containers need nothing for this: the kernel answers echo requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Generic, NamedTuple, TypeVar
+
+from dnslib import EDNS0, QTYPE, RCODE, DNSError, DNSRecord
+
+from swarmlet.api import pb
+from swarmlet.network.proxy.port_probes import refusals
+from swarmlet.network.virtual_services import Address
+
+ROUNDS_SECONDS = (0.4, 0.6, 1.0)
+"""How long to wait for answers in each round, before asking again and finally giving up."""
+CONNECT_TIMEOUT_SECONDS = 2.5
+"""The kernel repeats its first packet after a second."""
+ECHO_BYTES_MIN = 84
+"""The size of an echo request that passes everywhere: what `ping` sends."""
+_ICMP_HEADER_BYTES = 8
+_SO_RCVBUFFORCE, _BUFFER_BYTES = 33, 4 << 20
+"""Large, since all answers may come at once."""
+_ICMP = struct.Struct("!BBHHH")
+_TOKEN_BYTES = 8
+_RECEIVED_BYTES_MAX = 65535
+_DNS_PORT = 53
+_DNS_BYTES_MAX = 4096
+
+K = TypeVar("K")
+
+
+class _Family(NamedTuple):
+    """Echo requests of one address family (RFC 792, RFC 4443)."""
+
+    family: socket.AddressFamily
+    protocol: int
+    header_bytes: int
+    request: int
+    reply: int
+    never_cut: tuple[int, int, int]
+    """Level, option and value: IP_MTU_DISCOVER and IPV6_MTU_DISCOVER, from linux/in.h and in6.h."""
+
+
+_FAMILIES = {
+    4: _Family(socket.AF_INET, socket.IPPROTO_ICMP, 20, 8, 0, (socket.IPPROTO_IP, 10, 3)),
+    6: _Family(socket.AF_INET6, socket.IPPROTO_ICMPV6, 40, 128, 129, (socket.IPPROTO_IPV6, 23, 3)),
+}
+
+
+@dataclass
+class Answers(Generic[K]):
+    answered: dict[K, bytes] = field(default_factory=dict)
+    refused: dict[K, str] = field(default_factory=dict)
+    """What our own kernel did not send, and why."""
+
+
+def echo_socket(version: int = 4) -> socket.socket:
+    """A socket in the calling thread's namespace that never fragments. Raises OSError without root."""
+    family = _FAMILIES[version]
+    made = socket.socket(family.family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family.protocol)
+    made.setblocking(False)
+    made.setsockopt(*family.never_cut)
+    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    return made
+
+
+def dns_socket() -> socket.socket:
+    """A UDP socket in the calling thread's namespace."""
+    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+    made.setblocking(False)
+    return made
+
+
+def tcp_socket() -> socket.socket:
+    """A socket in the calling thread's namespace."""
+    return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+
+
+async def answers_tcp(sock: socket.socket, address: Address, port: int) -> bool | None:
+    """Whether a connection is accepted or refused, or else nothing comes back. None: another error."""
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            await asyncio.get_running_loop().sock_connect(sock, (str(address), port))
+    except TimeoutError:
+        return False
+    except OSError as error:
+        return True if isinstance(error, ConnectionRefusedError) else None
+    return True
+
+
+async def echo(
+    sock: socket.socket, asked: Sequence[tuple[Address, int]], rng: random.Random
+) -> Answers[tuple[Address, int]]:
+    """Sends each address, of the socket's family, an echo request in an IP packet of that many bytes."""
+    token = rng.randbytes(_TOKEN_BYTES)
+    identity = rng.randrange(1 << 16)
+    packets = {
+        each: (_echo_request(each, identity, number & 0xFFFF, token), (str(each[0]), 0))
+        for number, each in enumerate(asked)
+    }
+
+    def key_of(packet: bytes, sender: str) -> tuple[Address, int] | None:
+        address = ip_address(sender)
+        family = _FAMILIES[address.version]
+        # An IPv6 socket does not deliver the header.
+        start = (packet[0] & 0xF) * 4 if packet and address.version == 4 else 0
+        if len(packet) < start + _ICMP_HEADER_BYTES + _TOKEN_BYTES:
+            return None
+        kind, _, _, found, _ = _ICMP.unpack_from(packet, start)
+        payload = packet[start + _ICMP_HEADER_BYTES :]
+        if kind != family.reply or found != identity or not payload.startswith(token):
+            return None
+        return address, len(packet) - start + family.header_bytes
+
+    return await _exchange(sock, packets, key_of)
+
+
+async def resolve(
+    sock: socket.socket, server: str, names: Sequence[str], rng: random.Random
+) -> Mapping[str, Sequence[str] | str]:
+    """Name -> the IPv4 addresses that it resolves to, none if it does not exist; or why no answer came."""
+    ids = rng.sample(range(1 << 16), len(names))
+    queries = {}
+    for number, name in zip(ids, names, strict=True):
+        query = DNSRecord.question(name, "A")
+        query.header.id = number
+        query.add_ar(EDNS0(udp_len=_DNS_BYTES_MAX))
+        queries[number] = (query.pack(), (server, _DNS_PORT))
+
+    def key_of(packet: bytes, _: str) -> int | None:
+        return int.from_bytes(packet[:2], "big") if len(packet) > 2 else None
+
+    answers = await _exchange(sock, queries, key_of)
+    said: dict[str, Sequence[str] | str] = {}
+    for number, name in zip(ids, names, strict=True):
+        packet = answers.answered.get(number)
+        said[name] = answers.refused.get(number, "no answer") if packet is None else _addresses(packet)
+    return said
+
+
+async def listens_or_refuses(address: str, port: int) -> bool:
+    """Whether a host answers to TCP at all, from the daemon's own namespace."""
+    refused = await refusals(pb.PORT_PROTOCOL_TCP, [(address, port)])
+    return not refused or isinstance(refused[0], ConnectionRefusedError)
+
+
+def _addresses(packet: bytes) -> Sequence[str] | str:
+    try:
+        answer = DNSRecord.parse(packet)
+    except DNSError:
+        return "an unreadable answer"
+    if answer.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
+        return f"the resolver says {RCODE.get(answer.header.rcode)}"
+    return sorted({str(record.rdata) for record in answer.rr if record.rtype == QTYPE.A})
+
+
+def _echo_request(asked: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:
+    """For IPv6 the kernel computes the checksum, which also covers the addresses."""
+    address, packet_bytes = asked
+    family = _FAMILIES[address.version]
+    payload = token.ljust(packet_bytes - family.header_bytes - _ICMP_HEADER_BYTES, b"\0")
+    blank = _ICMP.pack(family.request, 0, 0, identity, number) + payload
+    return _ICMP.pack(family.request, 0, _checksum(blank), identity, number) + payload
+
+
+def _checksum(data: bytes) -> int:
+    """RFC 1071."""
+    if len(data) % 2:
+        data += b"\0"
+    total = sum(struct.unpack(f"!{len(data) // 2}H", data))
+    total = (total & 0xFFFF) + (total >> 16)
+    return int(~(total + (total >> 16)) & 0xFFFF)
+
+
+async def _exchange(
+    sock: socket.socket,
+    packets: Mapping[K, tuple[bytes, tuple[str, int]]],
+    key_of: Callable[[bytes, str], K | None],
+) -> Answers[K]:
+    """Sends each packet until it is answered, at most once for each of ROUNDS_SECONDS."""
+    found = Answers[K]()
+    everything = asyncio.Event()
+
+    def take() -> None:
+        while True:
+            try:
+                packet, sender = sock.recvfrom(_RECEIVED_BYTES_MAX)
+            except (BlockingIOError, InterruptedError):
+                return
+            except OSError:
+                # An ICMP error: a port is closed. That shows as a missing answer anyway.
+                continue
+            key = key_of(packet, sender[0])
+            if key is not None and key in packets:
+                found.answered[key] = packet
+                found.refused.pop(key, None)
+                if len(found.answered) == len(packets):
+                    everything.set()
+
+    if not packets:
+        return found
+    loop = asyncio.get_running_loop()
+    loop.add_reader(sock, take)
+    try:
+        for seconds in ROUNDS_SECONDS:
+            for key, (packet, address) in packets.items():
+                if key not in found.answered:
+                    _send(sock, key, packet, address, found)
+            try:
+                async with asyncio.timeout(seconds):
+                    await everything.wait()
+            except TimeoutError:
+                continue
+            break
+        # A busy loop may not have read yet what arrived in time.
+        take()
+    finally:
+        loop.remove_reader(sock)
+    return found
+
+
+def _send(sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], found: Answers[K]) -> None:
+    try:
+        sock.sendto(packet, address)
+    except OSError as error:
+        found.refused[key] = error.strerror or str(error)
+    else:
+        found.refused.pop(key, None)

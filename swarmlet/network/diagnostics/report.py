@@ -1,0 +1,428 @@
+"""One node's report on its networks: what was wrong in its kernel, and what its containers can reach.
+
+First the kernel is compared with the managers' endpoint table, and repaired. Then the containers probe each
+other, so what still fails has another cause. The managers, which have the reports of all nodes, draw the
+conclusions. Limited in the number of probes and in time, to a few seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address, ip_interface
+from typing import Any, NamedTuple, TypeVar
+
+import structlog
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.network.desired_state import vtep_of
+from swarmlet.network.diagnostics import probes
+from swarmlet.network.ingress.namespace import Names
+from swarmlet.network.ingress.published_ports import own_place
+from swarmlet.network.netlink import underlay
+from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.overlay_spec import Difference, mac_of
+from swarmlet.network.table import EndpointTable
+from swarmlet.network.virtual_services import Address
+from swarmlet.transport.addresses import DEFAULT_PORT
+
+PAIRS_MAX = 256
+NODES_MAX = 64
+NAMES_MAX = 256
+FAULTS_MAX = 500
+"""In one report."""
+TEXT_LENGTH_MAX = 500
+NARROWED_MAX = 4
+"""How many of the nodes that lose large packets are probed with smaller ones."""
+NARROW_STEP_BYTES = 10
+NARROW_BYTES_MIN = 576
+ENGINES_RESOLVER = "127.0.0.11"
+_DISCARD_PORT = 9
+"""Hardly any container listens there, and a refusal is an answer too."""
+_LOST_INTERFACE = "attachment"
+
+_WHAT_WAS_WRONG = {
+    "service": "service addresses that were missing or wrong in the load balancer: {}",
+    "isolation": "rules for the ingress network that were changed or missing: {}",
+    "return_path": "return routes to clients that were changed or missing: {}",
+    "names": "the rules that redirect DNS queries to the node's resolver were changed or missing",
+    "published_port": "rules and settings for published ports that were changed or missing: {}",
+}
+
+log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+Run = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs something in a namespace's thread."""
+
+
+@dataclass
+class Faults:
+    """What one sync found in the kernel that was not as intended."""
+
+    overlays: Mapping[str, Sequence[Difference]] = field(default_factory=dict)
+    """By network."""
+    drift: list[tuple[Mapping[str, IPv4Address], Mapping[str, int]]] = field(default_factory=list)
+    """For each container, its addresses by network, and kind -> how many; for the node, without addresses."""
+
+
+@dataclass(frozen=True)
+class Vantage:
+    """A namespace that probes can be sent from."""
+
+    run: Run
+    addresses: Mapping[str, IPv4Address]
+    """Network id -> its own address there."""
+    is_container: bool = True
+    addresses6: Mapping[str, IPv6Address] = field(default_factory=dict)
+    """Network id -> its own IPv6 address there, on networks with IPv6."""
+
+
+class Pair(NamedTuple):
+    network_id: str
+    source: Address
+    target: Address
+    node_id: str
+
+
+async def examine(
+    examination: pb.NetworkExamination,
+    *,
+    node_id: str,
+    address: IPv4Address,
+    table: EndpointTable,
+    faults: Faults,
+    containers: Sequence[Vantage],
+    rng: random.Random,
+) -> pb.NetworkReport:
+    """`address`: the node's own on the underlay. `table`: what the kernel matches. Failures are reported, not
+    raised."""
+    wanted = frozenset(examination.network_ids)
+    report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
+    report.underlay_interface = await asyncio.to_thread(_interface_name, address)
+    async with _own_vantage(node_id, table) as own:
+        vantages = [*containers, *own]
+        attached: dict[str, set[IPv4Address]] = defaultdict(set)
+        for vantage in vantages:
+            for network_id, from_address in vantage.addresses.items():
+                attached[network_id].add(from_address)
+        report.networks.extend(
+            pb.ExaminedNetwork(network_id=of, addresses=sorted(map(str, attached[of])))
+            for of in table.networks
+            if of in wanted
+        )
+        report.faults.extend(_faults(faults, wanted, attached)[:FAULTS_MAX])
+        # All nodes are on the ingress network: over it they reach each other, whatever else they have.
+        sources = {of: attached[of] for of in (*wanted, table.ingress_id) if of in table.networks}
+        pairs, report.probes_left_out = choose_pairs(sources, _targets(table), rng)
+        pairs += _in_ipv6(pairs, table, vantages)
+        reached, nodes, names = await asyncio.gather(
+            _reach(pairs, vantages, rng),
+            _ask_nodes(node_id, table, rng),
+            _ask_names(examination, wanted, table, vantages, rng),
+        )
+        await asyncio.gather(*(_connect(each, reached, table) for each in vantages))
+    report.probes.extend(reached)
+    report.nodes.extend(nodes)
+    report.names.extend(names)
+    return report
+
+
+@asynccontextmanager
+async def _own_vantage(node_id: str, table: EndpointTable) -> AsyncGenerator[list[Vantage], None]:
+    """The node's own place on the ingress network, if it has one."""
+    place, path = own_place(table, node_id), Names.of(node_id).namespace
+    if place is None or not is_sandbox(path):
+        yield []
+        return
+    namespace = await asyncio.to_thread(Namespace, path)
+    try:
+        yield [Vantage(namespace.run, {place.network_id: place.address.ip}, is_container=False)]
+    finally:
+        await asyncio.to_thread(namespace.close)
+
+
+def choose_pairs(
+    sources: Mapping[str, Collection[IPv4Address]],
+    targets: Mapping[str, Mapping[str, Sequence[IPv4Address]]],
+    rng: random.Random,
+) -> tuple[list[Pair], int]:
+    """Chooses which address probes which: every network and node at least once, as far as PAIRS_MAX allows.
+    Also returns how many pairs are left out. `targets`: network id -> node id -> addresses."""
+    groups: list[list[Pair]] = []
+    total = 0
+    for network_id, own in sources.items():
+        asking = sorted(own)
+        for node_id, there in sorted(targets.get(network_id, {}).items()):
+            size = len(asking) * len(there)
+            total += size - len(frozenset(own).intersection(there))
+            chosen = rng.sample(range(size), min(size, PAIRS_MAX))
+            combined = ((asking[n // len(there)], there[n % len(there)]) for n in chosen)
+            groups.append([Pair(network_id, a, b, node_id) for a, b in combined if a != b])
+    pairs: list[Pair] = []
+    while groups and len(pairs) < PAIRS_MAX:
+        groups = [group for group in groups if group]
+        pairs += [group.pop() for group in groups[: PAIRS_MAX - len(pairs)]]
+    return pairs, total - len(pairs)
+
+
+def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[Vantage]) -> list[Pair]:
+    """The same pairs of containers by their IPv6 addresses, if both have one."""
+    twins: dict[tuple[str, Address], Address] = {}
+    for vantage in vantages:
+        for network_id, address6 in vantage.addresses6.items():
+            twins[network_id, vantage.addresses[network_id]] = address6
+    for service in table.services:
+        for endpoint in service.endpoints:
+            for place in endpoint.networks:
+                own = {(found := ip_interface(text).ip).version: found for text in place.addresses}
+                if len(own) > 1:
+                    twins[place.network_id, own[4]] = own[6]
+    return [
+        Pair(of, twins[of, source], twins[of, target], node_id)
+        for of, source, target, node_id in pairs
+        if (of, source) in twins and (of, target) in twins
+    ]
+
+
+def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
+    """Addresses that take connections, and every node's own on the ingress network."""
+    found: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
+    for service in table.services:
+        for endpoint in service.endpoints:
+            if endpoint.state != pb.ENDPOINT_STATE_ACTIVE:
+                continue
+            for place in endpoint.networks:
+                addresses = [IPv4Interface(text).ip for text in place.addresses if ":" not in text]
+                found[place.network_id][endpoint.node_id] += addresses[:1]
+    ingress_id = table.ingress_id
+    for node in table.nodes.values():
+        if ingress_id and node.ingress_address:
+            found[ingress_id][node.node_id].append(IPv4Interface(node.ingress_address).ip)
+    return found
+
+
+def _faults(
+    faults: Faults, wanted: Collection[str], attached: Mapping[str, Collection[IPv4Address]]
+) -> list[pb.KernelFault]:
+    found = []
+    for network_id, differences in faults.overlays.items():
+        by_mac = {mac_of(address): address for address in attached.get(network_id, ())}
+        for difference in differences if network_id in wanted else ():
+            fault = pb.KernelFault(
+                network_id=network_id, kind=difference.kind, text=difference.text[:TEXT_LENGTH_MAX]
+            )
+            if difference.kind == _LOST_INTERFACE:
+                mac = next((mac for mac in by_mac if mac in difference.text), None)
+                if mac is None:
+                    # A container that is just starting or ending.
+                    continue
+                fault.address = str(by_mac[mac])
+            found.append(fault)
+    for callers, drift in faults.drift:
+        place = next(((of, str(own)) for of, own in callers.items() if of in wanted), ("", ""))
+        for kind, count in drift.items():
+            if count and (not callers or place[0]):
+                text = _WHAT_WAS_WRONG.get(kind, kind + ": {}").format(count)
+                found.append(pb.KernelFault(network_id=place[0], address=place[1], kind=kind, text=text))
+    return found
+
+
+# ---- containers of one network
+
+
+async def _reach(
+    pairs: Sequence[Pair], vantages: Sequence[Vantage], rng: random.Random
+) -> list[pb.NetworkProbe]:
+    asking = []
+    for vantage in vantages:
+        for own in (vantage.addresses, vantage.addresses6):
+            some = [pair for pair in pairs if own.get(pair.network_id) == pair.source]
+            if some:
+                asking.append(_reach_from(vantage, some, rng))
+    return [probe for found in await asyncio.gather(*asking) for probe in found]
+
+
+async def _reach_from(vantage: Vantage, pairs: Sequence[Pair], rng: random.Random) -> list[pb.NetworkProbe]:
+    """All addresses of the pairs are of one family."""
+    made = {
+        pair: pb.NetworkProbe(
+            network_id=pair.network_id,
+            from_address=str(pair.source),
+            to_address=str(pair.target),
+            to_node_id=pair.node_id,
+        )
+        for pair in pairs
+    }
+    try:
+        mtus = await vantage.run(lambda: _mtus({pair.source for pair in pairs}))
+        sock = await vantage.run(lambda: probes.echo_socket(pairs[0].source.version))
+    except (SwarmletError, OSError) as error:
+        # The container may just have ended, which the managers know.
+        for probe in made.values():
+            probe.error = getattr(error, "strerror", None) or str(error)
+    else:
+        with sock:
+            await _echo(sock, made, mtus, rng)
+    return list(made.values())
+
+
+def _mtus(own: Iterable[Address]) -> dict[Address, int]:
+    """How large packets from these addresses of the thread's namespace may be; 0: not known."""
+    with RouteSocket() as kernel:
+        return {address: underlay.own_mtu(kernel, address) or 0 for address in own}
+
+
+def _interface_name(address: Address) -> str:
+    with RouteSocket() as kernel:
+        link = underlay.own_link(kernel, address)
+    return link.name if link else ""
+
+
+async def _connect(vantage: Vantage, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
+    """Tries TCP where echo requests pass: some network cards damage only packets whose checksum they add."""
+    # On the ingress network, tasks are isolated; only the nodes answer each other.
+    nodes = {node.ingress_address.partition("/")[0] for node in table.nodes.values()}
+    ingress_id = table.ingress_id
+    tried = [
+        probe
+        for probe in reached
+        if probe.answered
+        and str(vantage.addresses.get(probe.network_id)) == probe.from_address
+        and (probe.network_id != ingress_id or {probe.from_address, probe.to_address} <= nodes)
+    ]
+
+    async def connect(sock: socket.socket, probe: pb.NetworkProbe) -> None:
+        answered = await probes.answers_tcp(sock, ip_address(probe.to_address), _DISCARD_PORT)
+        if answered is not None:
+            probe.tcp_answered = answered
+
+    # The container may just have ended.
+    with suppress(SwarmletError, OSError), ExitStack() as stack:
+        sockets = await vantage.run(lambda: [stack.enter_context(probes.tcp_socket()) for _ in tried])
+        await asyncio.gather(*map(connect, sockets, tried))
+
+
+async def _echo(
+    sock: socket.socket, made: Mapping[Pair, pb.NetworkProbe], mtus: Mapping[Address, int], rng: random.Random
+) -> None:
+    small = probes.ECHO_BYTES_MIN
+    found = await probes.echo(sock, [(pair.target, small) for pair in made], rng)
+    large: dict[tuple[Address, int], pb.NetworkProbe] = {}
+    for pair, probe in made.items():
+        probe.answered = (pair.target, small) in found.answered
+        probe.error = found.refused.get((pair.target, small), "")[:TEXT_LENGTH_MAX]
+        mtu = mtus[pair.source]
+        if probe.answered and mtu > small:
+            probe.bytes_tried, probe.bytes_answered = mtu, small
+            large[pair.target, mtu] = probe
+    found = await probes.echo(sock, list(large), rng)
+    for asked in found.answered:
+        large[asked].bytes_answered = asked[1]
+    await _narrow(sock, [probe for asked, probe in large.items() if asked not in found.answered], rng)
+
+
+async def _narrow(sock: socket.socket, lossy: Sequence[pb.NetworkProbe], rng: random.Random) -> None:
+    """Finds out, roughly, how large packets to each node may be."""
+    of_nodes = {probe.to_node_id: probe for probe in lossy}
+    of = {ip_address(probe.to_address): probe for probe in list(of_nodes.values())[:NARROWED_MAX]}
+    sizes = [
+        (address, size)
+        for address, probe in of.items()
+        for size in range(NARROW_BYTES_MIN, probe.bytes_tried, NARROW_STEP_BYTES)
+    ]
+    found = await probes.echo(sock, sizes, rng)
+    for address, size in found.answered:
+        of[address].bytes_answered = max(of[address].bytes_answered, size)
+
+
+# ---- nodes
+
+
+async def _ask_nodes(node_id: str, table: EndpointTable, rng: random.Random) -> list[pb.NodeProbe]:
+    others = [node for node in table.nodes.values() if node.node_id != node_id and vtep_of(node)]
+    chosen = others if len(others) <= NODES_MAX else rng.sample(others, NODES_MAX)
+    if not chosen:
+        return []
+    asked = [(IPv4Address(node.address), probes.ECHO_BYTES_MIN) for node in chosen]
+    with probes.echo_socket() as sock:
+        found, listens = await asyncio.gather(
+            probes.echo(sock, asked, rng),
+            # Managers listen there. Other nodes refuse, which is an answer too.
+            asyncio.gather(*(probes.listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
+        )
+    return [
+        pb.NodeProbe(node_id=node.node_id, address=node.address, answered=each in found.answered or answers)
+        for node, each, answers in zip(chosen, asked, listens, strict=True)
+    ]
+
+
+# ---- names
+
+
+async def _ask_names(
+    examination: pb.NetworkExamination,
+    wanted: Collection[str],
+    table: EndpointTable,
+    vantages: Sequence[Vantage],
+    rng: random.Random,
+) -> list[pb.NameProbe]:
+    named = _named(table, examination.service_id)
+    asking = []
+    left = NAMES_MAX
+    for vantage in vantages:
+        questions = [
+            pb.NameProbe(network_id=of, from_address=str(own), service_id=service_id, name=name)
+            for of, own in vantage.addresses.items()
+            if vantage.is_container and of in wanted
+            for service_id, name in named.get(of, ())
+        ][:left]
+        left -= len(questions)
+        if questions:
+            asking.append(_ask_in(vantage, questions, rng))
+    return [probe for found in await asyncio.gather(*asking) for probe in found]
+
+
+def _named(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, str]]]:
+    """Network id -> the services there, each by its id and a name."""
+    ingress_id = table.ingress_id
+    found: dict[str, list[tuple[str, str]]] = defaultdict(list)
+    for service in table.services:
+        if service_id in ("", service.service_id):
+            for network in service.networks:
+                if network.network_id != ingress_id:
+                    name = service.service_name
+                    found[network.network_id] += [(service.service_id, n) for n in (name, f"tasks.{name}")]
+    return found
+
+
+async def _ask_in(
+    vantage: Vantage, questions: Sequence[pb.NameProbe], rng: random.Random
+) -> list[pb.NameProbe]:
+    names = list(dict.fromkeys(question.name for question in questions))
+    try:
+        sock = await vantage.run(probes.dns_socket)
+    except (SwarmletError, OSError) as error:
+        log.debug("cannot send DNS queries from a container", error=str(error))
+        return []
+    with sock:
+        said = await probes.resolve(sock, ENGINES_RESOLVER, names, rng)
+        if all(isinstance(answer, str) for answer in said.values()):
+            behind = await probes.resolve(sock, networks.RESOLVER_ADDRESS, names[:1], rng)
+            answers = not isinstance(behind[names[0]], str)
+            also = "but the node's works" if answers else "and so does the node's"
+            said = {name: f"the engine's resolver fails ({said[name]}), {also}" for name in names}
+    for question in questions:
+        answer = said[question.name]
+        if isinstance(answer, str):
+            question.error = answer[:TEXT_LENGTH_MAX]
+        else:
+            question.addresses.extend(answer)
+    return list(questions)

@@ -1,0 +1,1 @@
+"""The routing mesh: published ports in the kernel, by IPVS or nftables."""

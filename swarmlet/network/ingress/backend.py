@@ -1,0 +1,124 @@
+"""The interface of the two back ends for published ports, nftables and IPVS, that `ingress` uses.
+
+Rules are in two places: on the host, which sends packets for published ports over the link to the ingress
+namespace, and in that namespace, which balances them. Everything blocks, and runs in a thread of the
+namespace concerned. Raises BalancerFailed when something cannot be done.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+from typing import Protocol
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.ingress.namespace import ETHERNET_MTU, INNER_END, LINK_INSIDE
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.traffic import Traffic
+
+
+@dataclass(frozen=True)
+class Forward:
+    """A port that the cluster publishes. Protocol and number are unique."""
+
+    protocol: str
+    """tcp, udp or sctp."""
+    number: int
+    targets: Sequence[tuple[IPv4Address, int]] = ()
+    """Tasks that take new connections, by their addresses on the ingress network, with their ports. If there
+    are none, callers are refused at once."""
+    draining: Sequence[tuple[IPv4Address, int]] = ()
+    """Tasks that keep their connections and get no new ones."""
+    host_address: IPv4Address | None = None
+    """Published on this address alone, and only on hosts that have it. None: on all addresses."""
+    preserves_source: bool = False
+    """The server sees the client's own address, not that of the node that the client asked."""
+
+    @property
+    def protocol_number(self) -> int:
+        return int(getattr(socket, f"IPPROTO_{self.protocol.upper()}"))
+
+    @property
+    def backends(self) -> set[tuple[IPv4Address, int]]:
+        """All tasks that may have connections."""
+        return {*self.targets, *self.draining}
+
+    def __str__(self) -> str:
+        return f"{self.number}/{self.protocol}"
+
+
+Forwards = Mapping[str, Forward]
+"""By port, such as "8080/tcp"."""
+
+
+class HostRules(Protocol):
+    """The rules on one host."""
+
+    def write(self, ports: Forwards, *, verify: bool = False) -> int:
+        """Sends these ports to the ingress namespace, and no others.
+
+        With `verify`, also repairs what other programs have changed in the kernel, and returns how much that
+        was, at least 1 if anything.
+        """
+
+    def remove(self) -> None:
+        """Removes everything from the kernel. Idempotent."""
+
+
+class InnerRules(Protocol):
+    """The rules in one ingress namespace."""
+
+    def write(
+        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+    ) -> int:
+        """As `HostRules.write`. `own`: the node's address on the ingress network, if it has one.
+
+        `segment_bytes_max`: the limit for TCP segments on the ingress network. Without it, only ICMP, which
+        many networks drop, could tell a server that its packets are too large.
+        """
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        """The kernel's counters by port, such as "8080/tcp". Any `write` may reset them."""
+
+    def remove(self) -> None:
+        """Removes everything from the kernel. Idempotent."""
+
+
+@dataclass(frozen=True)
+class PortBackend:
+    name: str
+    """"nftables" or "ipvs"."""
+    on_host: Callable[[str], HostRules]
+    """Takes the link's name. Raises FailedPrecondition when something that it needs is not installed."""
+    inside: Callable[[], InnerRules]
+    """Raises as `on_host`."""
+    try_returns: Callable[[], None]
+    """Tries `policy_routing` once in the calling thread's namespace. Raises FailedPrecondition."""
+    guard: Callable[[str], Sequence[str]] = lambda _link: ()
+    """iptables rules against packets that are forwarded over the link but were not for a published port."""
+    may_have_been_used: Callable[[], bool] = lambda: True
+    """Whether a predecessor may have used this back end on this host."""
+
+    def try_out(self) -> None:
+        """Tries everything once in the calling thread's namespace. Raises FailedPrecondition."""
+        with netlink("an interface to be up") as kernel:
+            # IPVS refuses a backend without a route, so some interface has to be up.
+            kernel.link("set", index=1, state="up")
+        forwards = [
+            Forward("tcp", 80, ((INNER_END.ip, 80),), host_address=INNER_END.ip),
+            Forward("udp", 53, ((INNER_END.ip, 53),), preserves_source=True),
+        ]
+        ports = {str(each): each for each in forwards}
+        self.on_host(LINK_INSIDE).write(ports)
+        self.inside().write(INNER_END.ip, ETHERNET_MTU, ports)
+        self.try_returns()
+
+    def leave(self, link: str, *, inside: bool) -> None:
+        """Removes what a predecessor with this back end may have left, on the host or inside."""
+        # A back end that is not installed has left nothing.
+        with suppress(FailedPrecondition):
+            if self.may_have_been_used():
+                (self.inside() if inside else self.on_host(link)).remove()

@@ -1,0 +1,88 @@
+"""Makes the host's firewall see packets for published ports as it does under Docker.
+
+Docker forwards them to an address on `docker_gwbridge`, and firewall rules rely on that: the widely used ones
+of ufw-docker drop packets by their private destination. Ours go to the link-local address of the ingress
+namespace, which can clash with no network of the user's, and which such rules would let through.
+
+So while a packet is in the forward hook, where all filters see it, that address is replaced by Docker's. The
+route is chosen before, and conntrack has found the connection, so nothing else changes.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv4Interface
+
+import structlog
+from pyroute2 import IPRoute
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.networks import GATEWAY_BRIDGE
+from swarmlet.network.netfilter.ruletable import RuleTable
+
+TABLE = "swarmlet_firewall"
+_USUAL_BRIDGE = IPv4Interface("172.18.0.1/16")
+"""The engine creates the bridge with the first container that needs it, and usually with this address."""
+
+log = structlog.get_logger(__name__)
+
+
+class DockersAddress:
+    """Blocking: every method runs in a thread in the host's namespace."""
+
+    def __init__(self, link: str, namespace: IPv4Address) -> None:
+        """`link`: leads to the ingress namespace, which has the address `namespace`."""
+        self._link = link
+        self._namespace = namespace
+        self._table: RuleTable[str, str] | None = None
+        self._refusal = ""
+
+    def settle(self, kernel: IPRoute) -> int:
+        """Writes the rules. Returns how much other programs had changed.
+
+        A host without nftables publishes ports all the same, with a warning.
+        """
+        rules = _rules(self._link, self._namespace, _dockers_address(kernel))
+        try:
+            repaired = self._opened().write(rules, {}, verify=True)
+        except FailedPrecondition as error:
+            if str(error) != self._refusal:
+                log.warning(
+                    f"firewall rules for the addresses of {GATEWAY_BRIDGE} do not apply to published ports "
+                    f"on this host; write them for {self._namespace}",
+                    reason=str(error),
+                )
+            self._refusal = str(error)
+            return 0
+        self._refusal = ""
+        return repaired
+
+    def remove(self) -> None:
+        """Idempotent."""
+        try:
+            self._opened().remove()
+        except FailedPrecondition as error:
+            log.debug("no rules for the host's firewall to remove", reason=str(error))
+
+    def _opened(self) -> RuleTable[str, str]:
+        if self._table is None:
+            self._table = RuleTable(TABLE, lambda _: {})
+        return self._table
+
+
+def _dockers_address(kernel: IPRoute) -> IPv4Address:
+    """The one after the bridge's own, which Docker gives to its ingress namespace."""
+    for each in kernel.get_addr(family=2, label=GATEWAY_BRIDGE):
+        return IPv4Address(each.get_attr("IFA_LOCAL")) + 1
+    return _USUAL_BRIDGE.ip + 1
+
+
+def _rules(link: str, namespace: IPv4Address, dockers: IPv4Address) -> str:
+    commands = []
+    # iptables filters at priority 0, firewalld at 10.
+    for chain, priority, address in (("before", -140, dockers), ("after", 140, namespace)):
+        commands += [
+            f"add chain ip {TABLE} {chain} {{ type filter hook forward priority {priority}; }}",
+            f'add rule ip {TABLE} {chain} oifname "{link}" ct status dnat ip daddr set {address}',
+            f'add rule ip {TABLE} {chain} iifname "{link}" ct status dnat ip saddr set {address}',
+        ]
+    return "\n".join(commands)

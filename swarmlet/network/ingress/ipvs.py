@@ -1,0 +1,264 @@
+"""Published ports by IPVS and iptables.
+
+    host, set         published ports, each of all addresses or of one
+    host, nat         PREROUTING, OUTPUT   packets for one of them -> the ingress namespace
+                      POSTROUTING          replaces the source 127.0.0.1 by the link's address
+    ingress, IPVS     published port of the namespace's own address -> tasks and target ports,
+                      round robin, masquerading; weight 0 while a task drains
+    ingress, set      ports that preserve the source, with a mark
+    ingress, mangle   PREROUTING           marks their packets
+    ingress, nat      POSTROUTING          tasks see the node's own address, except for marked packets
+    ingress, filter   INPUT, FORWARD       tasks can only answer, not connect
+    ingress, mangle   POSTROUTING          TCP's segments fit the ingress network
+
+Ports are added and removed by netlink alone; the rules stay. A port without an IPVS service has no listener,
+so the kernel itself refuses it. A service whose tasks all drain refuses new connections by ICMP, which is
+therefore not rate-limited here. UDP has no connections to keep, so a draining task gets no more datagrams.
+
+Deleting a service cuts its connections, so that of a port that is no longer published stays for a while.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+
+from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
+from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
+from swarmlet.network.ingress.policy_routing import IptablesReturns, try_out
+from swarmlet.network.netfilter.iptables import Iptables, Rules
+from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink.ipset import PORTS, IpSet, Port
+from swarmlet.network.netlink.ipvs import (
+    MASQUERADE,
+    SCHEDULER,
+    IpvsSocket,
+    Listed,
+    PortService,
+    changes_of,
+)
+from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import BalancerFailed
+
+CHAIN = "SWARMLET-PORTS"
+"""Also the name of the sets."""
+_HOST_TABLES = ("nat PREROUTING", "nat OUTPUT", "nat POSTROUTING")
+_INNER_TABLES = (
+    "nat POSTROUTING",
+    "filter INPUT",
+    "filter FORWARD",
+    "mangle PREROUTING",
+    "mangle POSTROUTING",
+)
+_ANYWHERE = (IPv4Network("0.0.0.0/1"), IPv4Network("128.0.0.0/1"))
+_PRESERVED = 1
+LINGER_SECONDS = 60.0
+"""How long connections go on after their port was unpublished: the tasks of a removed service finish them."""
+_REFUSALS_HELD_BACK = Path("/proc/sys/net/ipv4/icmp_ratelimit")
+
+Services = Mapping[PortService, Listed]
+
+
+class _Rules:
+    """One namespace's rules, and the set that they use."""
+
+    def __init__(self) -> None:
+        self._iptables = Iptables(CHAIN)
+        self._set = IpSet(CHAIN, PORTS)
+        self._ports: Mapping[Port, int] | None = None
+
+    def write(self, rules: dict[str, Rules], ports: Mapping[Port, int], *, verify: bool) -> int:
+        """`ports`: with their marks. As `HostRules.write`."""
+        known, self._ports = self._ports, None
+        broken = 0
+        if known is None or verify:
+            found = self._set.present()
+            if found is None:
+                self._set.make()
+                found = {}
+            broken = 0 if known is None else len(found.items() ^ known.items())
+            known = found
+        new = {port: mark for port, mark in ports.items() if known.get(port) != mark}
+        self._set.change(known.keys() - ports.keys(), new)
+        self._ports = ports
+        return broken + self._iptables.settle(rules, verify=verify)
+
+    def remove(self, tables: Iterable[str]) -> None:
+        self._ports = None
+        self._iptables.remove(tables)
+        self._set.remove()
+
+
+class _HostRules:
+    def __init__(self, link: str) -> None:
+        self._link = link
+        self._rules = _Rules()
+
+    def write(self, ports: Forwards, *, verify: bool = False) -> int:
+        return self._rules.write(_host_rules(self._link), _published(ports.values()), verify=verify)
+
+    def remove(self) -> None:
+        self._rules.remove(_HOST_TABLES)
+
+
+class _InnerRules:
+    def __init__(self) -> None:
+        self._rules = _Rules()
+        self._services: Services | None = None
+        self._lingering: dict[PortService, float] = {}
+        """Services of ports that are no longer published, each with the time when it is deleted."""
+
+    def write(
+        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+    ) -> int:
+        known, wanted = self._services, _services(ports.values())
+        wanted |= self._linger(known or {}, ports)
+        self._services = None
+        broken = _differing_services(known) if known is not None and verify else 0
+        if known is None or broken:
+            _write_settings()
+            known = _present()
+        with IpvsSocket() as ipvs:
+            different = [each for each in wanted if known.get(each) != wanted[each]]
+            ipvs.run(
+                command for each in different for command in changes_of(each, known.get(each), wanted[each])
+            )
+            ipvs.run(ipvsnetlink.delete_service(each) for each in known.keys() - wanted.keys())
+        rules = _inner_rules(own, segment_bytes_max)
+        broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
+        self._services = wanted
+        return broken
+
+    def _linger(self, known: Services, ports: Forwards) -> Services:
+        """The services that only keep their open connections."""
+        now = time.monotonic()
+        published = {(each.protocol_number, each.number) for each in ports.values()}
+        self._lingering = {
+            each: self._lingering.get(each, now + LINGER_SECONDS)
+            for each in known
+            if (each.protocol, each.port) not in published and each.protocol != socket.IPPROTO_UDP
+        }
+        return {
+            each: Listed(SCHEDULER, dict.fromkeys(known[each].backends, (MASQUERADE, 0)))
+            for each, until in self._lingering.items()
+            if now < until
+        }
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        with IpvsSocket() as ipvs:
+            return ipvs.port_traffic()
+
+    def remove(self) -> None:
+        self._services = None
+        self._rules.remove(_INNER_TABLES)
+        with IpvsSocket() as ipvs:
+            ipvs.run(ipvsnetlink.delete_service(each) for each in _present())
+
+
+def _guard(link: str) -> Sequence[str]:
+    return (f"-o {link} -m conntrack ! --ctstate DNAT -j REJECT --reject-with icmp-port-unreachable",)
+
+
+IPVS = PortBackend(
+    "ipvs",
+    _HostRules,
+    _InnerRules,
+    try_returns=partial(try_out, IptablesReturns),
+    guard=_guard,
+    may_have_been_used=Path("/proc/net/ip_vs").exists,
+)
+
+
+def _host_rules(link: str) -> dict[str, Rules]:
+    published = f"-m addrtype --dst-type LOCAL -m set --match-set {CHAIN} dst,dst"
+    to_namespace = [f"-j DNAT --to-destination {INNER_END.ip}"]
+    return {
+        "nat PREROUTING": Rules(f"! -i {link} {published}", to_namespace),
+        "nat OUTPUT": Rules(published, to_namespace),
+        # Another namespace cannot send answers to 127.0.0.1.
+        "nat POSTROUTING": Rules(f"-s 127.0.0.0/8 -o {link}", ["-j MASQUERADE"]),
+    }
+
+
+def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, Rules]:
+    as_own = [f"-m mark --mark {_PRESERVED:#x} -j RETURN", f"-j SNAT --to-source {own}"]
+    return {
+        "mangle PREROUTING": Rules(f"-i {LINK_INSIDE}", [f"-j SET --map-set {CHAIN} dst,dst --map-mark"]),
+        "nat POSTROUTING": Rules(f"-o {INGRESS_INSIDE}", [] if own is None else as_own),
+        "filter INPUT": Rules(
+            f"-i {INGRESS_INSIDE} -m conntrack --ctstate NEW",
+            [
+                "-p tcp -j REJECT --reject-with tcp-reset",
+                "! -p icmp -j REJECT --reject-with icmp-port-unreachable",
+            ],
+        ),
+        "filter FORWARD": Rules(
+            "",
+            [
+                "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+                # What the rules of `nftables` balance while one back end takes over from the other.
+                f"-i {LINK_INSIDE} -m conntrack --ctstate DNAT -j ACCEPT",
+                "-j DROP",
+            ],
+        ),
+        "mangle POSTROUTING": Rules(
+            "-p tcp", [f"-p tcp -m tcp --tcp-flags SYN,RST SYN -j TCPMSS --set-mss {segment_bytes_max}"]
+        ),
+    }
+
+
+def _published(ports: Iterable[Forward]) -> dict[Port, int]:
+    """The ports that a host passes on to the ingress namespace."""
+    return {
+        Port(network, each.protocol_number, each.number): 0
+        for each in ports
+        for network in (_ANYWHERE if each.host_address is None else (IPv4Network(each.host_address),))
+    }
+
+
+def _preserved(ports: Iterable[Forward]) -> dict[Port, int]:
+    """The ports whose tasks see the client's own address, at the ingress namespace's address."""
+    here = IPv4Network(INNER_END.ip)
+    return {
+        Port(here, each.protocol_number, each.number): _PRESERVED for each in ports if each.preserves_source
+    }
+
+
+def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
+    """What IPVS should have for these ports."""
+    found = {}
+    for each in ports:
+        draining = () if each.protocol == "udp" else each.draining
+        backends = dict.fromkeys(draining, (MASQUERADE, 0))
+        backends |= dict.fromkeys(each.targets, (MASQUERADE, 1))
+        if backends:
+            service = PortService(each.protocol_number, INNER_END.ip, each.number)
+            found[service] = Listed(SCHEDULER, backends)
+    return found
+
+
+def _present() -> dict[PortService, Listed]:
+    """The services that IPVS has. No other program uses it in this namespace."""
+    found = ipvsnetlink.services()
+    return {each: listed for each, listed in found.items() if isinstance(each, PortService)}
+
+
+def _differing_services(known: Services) -> int:
+    found = _present()
+    differing = sum(found.get(each) != known.get(each) for each in found.keys() | known.keys())
+    with IpvsSocket() as ipvs:
+        settled = ipvs.settings_stand()
+    return differing + (not settled or _REFUSALS_HELD_BACK.read_text().strip() != "0")
+
+
+def _write_settings() -> None:
+    with IpvsSocket() as ipvs:
+        ipvs.write_settings()
+    try:
+        _REFUSALS_HELD_BACK.write_text("0")
+    except OSError as error:
+        raise BalancerFailed(f"cannot change a setting of the ingress namespace: {error}") from error

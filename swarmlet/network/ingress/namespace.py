@@ -1,0 +1,288 @@
+"""Where published ports are balanced: the node's ingress namespace and the link to it.
+
+    host                         ingress namespace
+    swi-XXXXXXXX  ---- veth ---- host0      169.254.74.0/30
+                                 ingress0   on the ingress network
+
+The rules are elsewhere (`backend`). Everything blocks: `HostSide` runs in a thread in the host's
+namespace, `Inside` in one in the ingress namespace.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+from pyroute2 import IPRoute
+
+from swarmlet.network.ingress.host_firewall import DockersAddress
+from swarmlet.network.netfilter.iptables import Iptables, Rules, has_iptables
+from swarmlet.network.netfilter.rulestate import RuleState, rule_state
+from swarmlet.network.netlink import namespaces
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.netlink.links import Link, find_link
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.virtual_services import BalancerFailed
+
+HOST_END = IPv4Interface("169.254.74.1/30")
+INNER_END = IPv4Interface("169.254.74.2/30")
+LINK_INSIDE, INGRESS_INSIDE = "host0", "ingress0"
+ETHERNET_MTU = 1500
+_WHAT = "a change of the ingress"
+_CHAIN = "SWARMLET-INGRESS"
+_USERS_CHAIN = "DOCKER-USER"
+"""Made by the engine. Users put their own rules for forwarded packets there."""
+_NAMESPACES = Path("/run/netns")
+_SYSCTL = Path("/proc/sys/net/ipv4")
+_OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
+_LOOSE = "2"
+"""rp_filter: a sender must be reachable, but through any interface."""
+_NAME_BYTES = 8
+_FORWARDING_WAS_OFF = "forwarding was off"
+"""Kept as the link's alias, so that forwarding can be turned off again when the link is removed."""
+
+
+@dataclass(frozen=True)
+class Names:
+    """What a node's ingress is called in the kernel."""
+
+    link: str
+    namespace: Path
+
+    @staticmethod
+    def of(owner: str) -> Names:
+        short = hashlib.sha256(owner.encode()).hexdigest()[:_NAME_BYTES]
+        return Names(f"swi-{short}", _NAMESPACES / f"swl-{owner}-ingress")
+
+
+def owners_here() -> list[str]:
+    """The owners whose ingress is linked to the calling thread's namespace. Blocking."""
+    named = (
+        path.name.removeprefix("swl-").removesuffix("-ingress") for path in _NAMESPACES.glob("swl-*-ingress")
+    )
+    return [owner for owner in named if _index(Names.of(owner).link) is not None]
+
+
+class HostSide:
+    def __init__(self, names: Names, guard: Sequence[str] = ()) -> None:
+        """`guard`: as for `backend.PortBackend`."""
+        self._names = names
+        self._guard = guard
+        self._iptables = Iptables(_CHAIN, "FORWARD")
+        self._dockers_address = DockersAddress(names.link, INNER_END.ip)
+        self._without_users: RuleState | None = None
+        """The state of all rules when DOCKER-USER was last found missing."""
+        self._forwarding_was_off = False
+
+    def stands(self) -> bool:
+        """Whether there is a namespace, and a link to it from here."""
+        return namespaces.is_sandbox(self._names.namespace) and _index(self._names.link) is not None
+
+    def make(self) -> None:
+        """Makes namespace and link anew; connections through the old ones are lost. Raises BalancerFailed."""
+        with netlink(_WHAT) as kernel:
+            _delete(kernel, self._names.link)
+            try:
+                namespaces.release(self._names.namespace)
+                namespaces.make(self._names.namespace)
+            except OSError as error:
+                raise BalancerFailed(f"the ingress namespace cannot be made: {error}") from error
+            with _opened(self._names.namespace) as namespace:
+                peer = {"ifname": LINK_INSIDE, "net_ns_fd": namespace}
+                kernel.link("add", ifname=self._names.link, kind="veth", peer=peer)
+
+    def settle(self) -> int:
+        """Sets the link's address, settings and firewall rules. Returns how much was missing."""
+        link = _link(self._names.link)
+        if link is None:
+            raise BalancerFailed(f"{self._names.link} was removed meanwhile")
+        says_so = link.alias == _FORWARDING_WAS_OFF
+        self._forwarding_was_off |= says_so or (_SYSCTL / "ip_forward").read_text().strip() != "1"
+        with netlink(_WHAT) as kernel:
+            if self._forwarding_was_off and not says_so:
+                kernel.link("set", index=link.index, IFLA_IFALIAS=_FORWARDING_WAS_OFF)
+            missing = _addressed(kernel, link.index, HOST_END) + self._dockers_address.settle(kernel)
+        missing += _set(
+            {
+                "ip_forward": "1",
+                f"conf/{self._names.link}/route_localnet": "1",
+                f"conf/{self._names.link}/rp_filter": _LOOSE,
+            }
+        )
+        return missing + self._let_through()
+
+    def plug(self, interface: str) -> None:
+        """Moves an interface into the ingress namespace, in place of the present one."""
+        with netlink(_WHAT) as kernel, _opened(self._names.namespace) as namespace:
+            index = _index(interface)
+            if index is None:
+                raise BalancerFailed(
+                    f"cannot connect the ingress namespace: interface {interface} does not exist"
+                )
+            kernel.link("set", index=index, state="down")
+            kernel.link("set", index=index, ifname=INGRESS_INSIDE, net_ns_fd=namespace)
+
+    def remove(self) -> None:
+        if has_iptables():
+            self._iptables.remove(["filter"])
+        self._dockers_address.remove()
+        self._without_users = None
+        link = _link(self._names.link)
+        self._forwarding_was_off |= link is not None and link.alias == _FORWARDING_WAS_OFF
+        with netlink(_WHAT) as kernel:
+            _delete(kernel, self._names.link)
+            # If there is a bridge, other programs need forwarding by now.
+            forwards = not self._forwarding_was_off or bool(kernel.link_lookup(kind="bridge"))
+        try:
+            namespaces.release(self._names.namespace)
+        except OSError as error:
+            raise BalancerFailed(f"the ingress namespace cannot be removed: {error}") from error
+        if not forwards:
+            _set({"ip_forward": "0"})
+        self._forwarding_was_off = False
+
+    def _let_through(self) -> int:
+        """Accepts the link's packets, since the engine makes FORWARD drop all that it does not know."""
+        # DOCKER-USER may appear later, with an engine that starts after the daemon.
+        if not has_iptables() or (self._without_users is not None and self._without_users == rule_state()):
+            return 0
+        broken = self._iptables.differing()
+        link = self._names.link
+        accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT"]
+        try:
+            # Packets that users refuse in DOCKER-USER must not reach published ports either.
+            self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept])})
+            self._without_users = None
+        except BalancerFailed:
+            self._iptables.write({"filter": Rules("", [*self._guard, *accept])})
+            self._without_users = rule_state()
+        return int(broken > 0)
+
+
+class Inside:
+    """The side in the ingress namespace. `names`: as for `HostSide`."""
+
+    def __init__(self, names: Names) -> None:
+        self._names = names
+
+    def settle(self) -> int:
+        """Sets up this end of the link, its default route, and settings. Returns how much was missing."""
+        with netlink(_WHAT) as kernel:
+            index = _index(LINK_INSIDE)
+            if index is None:
+                raise BalancerFailed(f"{LINK_INSIDE} was removed from the ingress namespace meanwhile")
+            missing = _addressed(kernel, 1, None) + _addressed(kernel, index, INNER_END)
+            default = kernel.get_default_routes(family=2)
+            if [route.get_attr("RTA_GATEWAY") for route in default] != [str(HOST_END.ip)]:
+                kernel.route("replace", dst="0.0.0.0/0", gateway=str(HOST_END.ip), oif=index)
+                missing += 1
+        return missing + _set(
+            {"ip_forward": "1", "conf/all/rp_filter": _LOOSE, "conf/all/send_redirects": "0"}
+        )
+
+    def has_link(self) -> bool:
+        return _index(LINK_INSIDE) is not None
+
+    def hold(self) -> int:
+        """Makes sure that the namespace's file holds it. Returns 1 if it did not."""
+        with _opened(_OWN_NAMESPACE) as namespace:
+            if namespaces.holds(self._names.namespace, namespace):
+                return 0
+        namespaces.hold(_OWN_NAMESPACE, self._names.namespace)
+        return 1
+
+    def plugged_into(self) -> str:
+        """The id of the network on which the namespace has an interface, "" without one."""
+        link = _link(INGRESS_INSIDE)
+        return "" if link is None else link.alias
+
+    def unplug(self) -> None:
+        with netlink(_WHAT) as kernel:
+            _delete(kernel, INGRESS_INSIDE)
+
+    def settle_network(self, network_id: str, own: IPv4Interface, mac: str) -> int:
+        """Gives the plugged-in interface its address and sets it up. Returns how much was missing."""
+        link = _link(INGRESS_INSIDE)
+        if link is None:
+            raise BalancerFailed(f"{INGRESS_INSIDE} was removed from the ingress namespace meanwhile")
+        missing = int(link.mac.hex(":") != mac)
+        with netlink(_WHAT) as kernel:
+            if missing:
+                kernel.link("set", index=link.index, address=mac)
+            if link.alias != network_id:
+                kernel.link("set", index=link.index, IFLA_IFALIAS=network_id)
+            return missing + _addressed(kernel, link.index, own)
+
+    def mtu(self) -> int:
+        """The MTU of the ingress network; Ethernet's if there is none yet."""
+        link = _link(INGRESS_INSIDE)
+        return ETHERNET_MTU if link is None else link.mtu
+
+
+@contextmanager
+def _opened(namespace: Path) -> Iterator[int]:
+    fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _link(name: str) -> Link | None:
+    with RouteSocket() as kernel:
+        return find_link(kernel, name=name)
+
+
+def _index(name: str) -> int | None:
+    """Looks in the thread's namespace, without a netlink socket, which would take milliseconds to make."""
+    try:
+        return socket.if_nametoindex(name)
+    except OSError:
+        return None
+
+
+def _delete(kernel: IPRoute, name: str) -> None:
+    index = _index(name)
+    if index is not None:
+        kernel.link("del", index=index)
+
+
+def _addressed(kernel: IPRoute, index: int, wanted: IPv4Interface | None) -> int:
+    """Gives an interface this address only, and sets it up. Returns how much of that was missing."""
+    missing = 0
+    if wanted is not None:
+        found = [
+            f"{each.get_attr('IFA_LOCAL')}/{each['prefixlen']}"
+            for each in kernel.get_addr(family=2, index=index)
+        ]
+        for other in found:
+            if other != str(wanted):
+                address = IPv4Interface(other)
+                kernel.addr("del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
+                missing += 1
+        if str(wanted) not in found:
+            kernel.addr("add", index=index, address=str(wanted.ip), prefixlen=wanted.network.prefixlen)
+            missing += 1
+    if not kernel.get_links(index)[0]["flags"] & 1:
+        kernel.link("set", index=index, state="up")
+        missing += 1
+    return missing
+
+
+def _set(values: dict[str, str]) -> int:
+    """Writes settings under net.ipv4 of the thread's namespace. Returns how many were different."""
+    different = 0
+    try:
+        for name, value in values.items():
+            if (_SYSCTL / name).read_text().strip() != value:
+                (_SYSCTL / name).write_text(value)
+                different += 1
+    except OSError as error:
+        raise BalancerFailed(f"cannot change a setting of the ingress namespace: {error}") from error
+    return different

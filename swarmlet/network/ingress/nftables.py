@@ -1,0 +1,207 @@
+"""Published ports by nftables, for hosts without IPVS.
+
+    host table     anywhere, bound   published ports (and addresses) -> the ingress namespace
+    ingress table  ports             published port -> the chain for its number of backends
+                   backends_N        published port and turn (0..N-1) -> task and target port
+                   preserved         ports whose server sees the client's own address
+                   connections, received, sent    traffic of each port
+
+Each port and each backend is one element, never a rule or a chain. Only the first packet of a connection
+looks them up; conntrack remembers the result. The counters see every packet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from ipaddress import IPv4Address
+
+from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
+from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
+from swarmlet.network.ingress.policy_routing import NftablesReturns, try_out
+from swarmlet.network.netfilter.ruletable import (
+    ElementKey,
+    Elements,
+    RuleTable,
+    Word,
+    address,
+    goto,
+    number,
+    port,
+    protocol,
+)
+from swarmlet.network.traffic import Traffic
+
+TABLE = "swarmlet_ingress"
+CHAINS_MIN = 16
+"""Up to this number of backends, chains exist from the start. Others are added when a port needs them."""
+_PRESERVED = "0x1"
+PROTOCOLS = "{ tcp, udp, sctp }"
+COUNTED = ("connections", "received", "sent")
+"""Sets with a counting element for each port."""
+
+
+# ---- on the host
+
+
+def host_rules(link: str, namespace: IPv4Address) -> str:
+    """Sends packets for published ports over the link to the ingress namespace."""
+    port_of = "meta l4proto . th dport"
+    local = "fib daddr type local goto publish"
+    return _in_table(
+        "add set ip TABLE anywhere { type inet_proto . inet_service; }",
+        "add set ip TABLE bound { type ipv4_addr . inet_proto . inet_service; }",
+        "add chain ip TABLE publish",
+        f"add rule ip TABLE publish dnat to {namespace}",
+        # Before the engine's own rules, so that ports that the cluster publishes go to the cluster.
+        "add chain ip TABLE arriving { type nat hook prerouting priority -110; }",
+        f'add rule ip TABLE arriving iifname != "{link}" ip daddr . {port_of} @bound {local}',
+        f'add rule ip TABLE arriving iifname != "{link}" {port_of} @anywhere {local}',
+        "add chain ip TABLE leaving { type nat hook output priority -110; }",
+        f"add rule ip TABLE leaving ip daddr . {port_of} @bound {local}",
+        f"add rule ip TABLE leaving {port_of} @anywhere {local}",
+        "add chain ip TABLE own { type nat hook postrouting priority 90; }",
+        # Another namespace cannot send answers to 127.0.0.1.
+        f'add rule ip TABLE own oifname "{link}" ip saddr 127.0.0.0/8 masquerade',
+        # Otherwise anyone with a route to the link could reach ports that are published elsewhere.
+        "add chain ip TABLE guard { type filter hook forward priority -10; }",
+        f'add rule ip TABLE guard oifname "{link}" ct status dnat accept',
+        f'add rule ip TABLE guard oifname "{link}" reject',
+    )
+
+
+def host_elements(forwards: Iterable[Forward]) -> Elements:
+    elements: dict[ElementKey, tuple[Word, ...]] = {}
+    for each in forwards:
+        key = _key(each)
+        if each.host_address is None:
+            elements[ElementKey("anywhere", key)] = ()
+        else:
+            elements[ElementKey("bound", (address(each.host_address), *key))] = ()
+    return elements
+
+
+# ---- in the ingress namespace
+
+
+def ingress_rules(
+    link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int, chains: Iterable[int]
+) -> str:
+    """Balances what the host sent. For `own` and `segment_bytes_max` see `backend`."""
+    commands = [
+        "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
+        "add set ip TABLE preserved { type inet_proto . inet_service; }",
+        *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
+        *(command for size in sorted(chains) for command in _among(size)),
+        "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
+        f"ct mark set {_PRESERVED}",
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @connections',
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto {PROTOCOLS} '
+        "meta l4proto . th dport vmap @ports",
+        # Where packets have the published port: before DNAT, and after it was undone.
+        "add chain ip TABLE incoming { type filter hook prerouting priority -150; }",
+        f'add rule ip TABLE incoming iifname "{link}" meta l4proto . th dport @received',
+        "add chain ip TABLE outgoing { type filter hook postrouting priority 110; }",
+        f'add rule ip TABLE outgoing oifname "{link}" meta l4proto . th sport @sent',
+        # No packets are meant for this namespace itself: those that still arrive have no backend.
+        "add chain ip TABLE refuse { type filter hook input priority 0; }",
+        # Other nodes answer the probes of a diagnosis with these.
+        "add rule ip TABLE refuse tcp flags & rst == rst accept",
+        'add rule ip TABLE refuse iifname != "lo" meta l4proto tcp reject with tcp reset',
+        'add rule ip TABLE refuse iifname != "lo" meta l4proto != icmp reject',
+        # Tasks can only answer through this namespace, not connect.
+        "add chain ip TABLE pass { type filter hook forward priority 0; policy drop; }",
+        f"add rule ip TABLE pass tcp flags syn tcp option maxseg size set {segment_bytes_max}",
+        "add rule ip TABLE pass ct state established,related accept",
+        f'add rule ip TABLE pass iifname "{link}" ct status dnat accept',
+    ]
+    if own is not None:
+        commands += [
+            "add chain ip TABLE own { type nat hook postrouting priority 100; }",
+            f'add rule ip TABLE own oifname "{interface}" ct mark != {_PRESERVED} snat to {own}',
+        ]
+    return _in_table(*commands)
+
+
+def chain_sizes(most: int) -> frozenset[int]:
+    """The numbers of backends that get a chain, if no port has more than `most`."""
+    size = CHAINS_MIN
+    while size < most:
+        size *= 2
+    return frozenset(range(1, size + 1))
+
+
+def ingress_elements(forwards: Iterable[Forward]) -> Elements:
+    elements: dict[ElementKey, tuple[Word, ...]] = {}
+    for each in forwards:
+        key, size = _key(each), len(each.targets)
+        elements |= {ElementKey(name, key): () for name in COUNTED}
+        if each.preserves_source:
+            elements[ElementKey("preserved", key)] = ()
+        if not size:
+            continue
+        elements[ElementKey("ports", key)] = (goto(f"among_{size}"),)
+        for turn, (target, target_port) in enumerate(each.targets):
+            element = ElementKey(f"backends_{size}", (*key, number(turn)))
+            elements[element] = (address(target), port(target_port))
+    return elements
+
+
+def _among(size: int) -> Iterable[str]:
+    asked = f"meta l4proto . th dport . numgen inc mod {size}"
+    yield f"add map ip TABLE backends_{size} {{ typeof {asked} : ip daddr . th dport; }}"
+    yield f"add chain ip TABLE among_{size}"
+    yield f"add rule ip TABLE among_{size} dnat ip to {asked} map @backends_{size}"
+
+
+def _key(forward: Forward) -> tuple[Word, Word]:
+    return protocol(forward.protocol, forward.protocol_number), port(forward.number)
+
+
+def _in_table(*commands: str) -> str:
+    return "\n".join(commands).replace(" ip TABLE ", f" ip {TABLE} ")
+
+
+# ---- kept in the kernel
+
+
+class _HostRules:
+    def __init__(self, link: str) -> None:
+        self._rules = host_rules(link, INNER_END.ip)
+        self._table = RuleTable[str, Forward](TABLE, host_elements)
+
+    def write(self, ports: Forwards, *, verify: bool = False) -> int:
+        return self._table.write(self._rules, ports, verify=verify)
+
+    def remove(self) -> None:
+        self._table.remove()
+
+
+class _InnerRules:
+    def __init__(self) -> None:
+        self._table = RuleTable[str, Forward](TABLE, ingress_elements)
+
+    def write(
+        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+    ) -> int:
+        sizes = chain_sizes(max((len(port.targets) for port in ports.values()), default=0))
+        rules = ingress_rules(LINK_INSIDE, INGRESS_INSIDE, own, segment_bytes_max, sizes)
+        return self._table.write(rules, ports, verify=verify)
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        begun, received, sent = (self._table.counted(name) for name in COUNTED)
+        # A port whose counters another program has removed is left out until the next repair.
+        return {
+            f"{number}/{protocol}": Traffic(
+                begun[protocol, number][0], *received[protocol, number], *sent[protocol, number]
+            )
+            for protocol, number in begun.keys() & received.keys() & sent.keys()
+        }
+
+    def remove(self) -> None:
+        self._table.remove()
+
+
+# It needs no `guard`: its own rules on the host do the same.
+NFTABLES = PortBackend("nftables", _HostRules, _InnerRules, try_returns=partial(try_out, NftablesReturns))

@@ -1,0 +1,204 @@
+"""Published ports of a node that has the cluster's networks in its kernel.
+
+The kernel publishes what it can (`ingress.routing_mesh`). Services with a task on a node without the ingress
+network go through this process, as they do on such nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Interface
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.port_targets import routed_ports
+from swarmlet.network.balancer.factory import AUTO
+from swarmlet.network.ingress.backend import Forwards
+from swarmlet.network.ingress.reservation import Reservation
+from swarmlet.network.ingress.routing_mesh import (
+    Attach,
+    Ingress,
+    IngressNetwork,
+    choose_backend,
+    ingress_ports,
+)
+from swarmlet.network.proxy.backends import ANYWHERE, PublishedPort
+from swarmlet.network.proxy.port_probes import (
+    ASKED_MAX,
+    NOBODY,
+    from_here,
+    is_here,
+    note_refusal,
+    probe_ports,
+    refusals,
+)
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.network.traffic import Traffic
+
+NO_PLACE = "the node has no address on the ingress network yet"
+
+log = structlog.get_logger(__name__)
+
+
+class PublishedPorts:
+    """Only one `sync` at a time; `apply` at any time."""
+
+    def __init__(self, node_id: str, attach: Attach, embedded: PortProxy) -> None:
+        """`attach`: as for `Ingress`."""
+        self.embedded = embedded
+        self._node_id = node_id
+        self._attach = attach
+        self._ingress: Ingress | None = None
+        self._ingress_id: str | None = None
+        self._forwards: ServiceReader[Forwards]
+        """Reads what services publish, with their tasks' addresses on that network."""
+        self._reservation = Reservation()
+
+    @property
+    def uses_kernel(self) -> bool:
+        """Whether the kernel publishes ports; otherwise this process publishes all of them."""
+        return self._ingress is not None
+
+    async def start(self, balancer: str = AUTO) -> None:
+        """Finds out what the kernel can do, as `choose_backend`. Raises PermissionError without root."""
+        backend, reason = await choose_backend(balancer)
+        if backend is None:
+            log.warning("the kernel cannot publish ports; the daemon does", reason=reason)
+            return
+        self._ingress = Ingress(self._node_id, self._attach, backend=backend)
+        log.info("the kernel publishes ports", by=backend.name, reason=reason)
+
+    async def sync(self, table: EndpointTable, *, verify: bool) -> int:
+        """Updates what the kernel publishes. Returns as `Ingress.sync`.
+
+        Raises SwarmletError or OSError if the kernel refuses.
+        """
+        if self._ingress is None:
+            return 0
+        ingress_id = table.ingress_id
+        if ingress_id != self._ingress_id:
+            self._ingress_id = ingress_id
+            self._forwards = ServiceReader(lambda service: ingress_ports([service], ingress_id))
+        ports = {key: port for each in self._forwards.read(in_kernel(table)) for key, port in each.items()}
+        return await self._ingress.sync(own_place(table, self._node_id), ports, verify=verify)
+
+    async def apply(self, table: EndpointTable) -> None:
+        """Updates the ports that this process publishes. Returns as `ServiceProxy.apply`."""
+        kernel = {s.service_id: s for s in in_kernel(table)} if self.uses_kernel else {}
+        rest = [service for service in table.services if service.service_id not in kernel]
+        # First, since this process may have to listen on a port that the kernel published until now.
+        self._reservation.replace(port for each in kernel.values() for port in routed_ports(each.ports))
+        await self.embedded.apply(replace(table, services=rest))
+
+    async def traffic(self, table: EndpointTable) -> Mapping[tuple[str, str], Traffic]:
+        """The traffic of the ports that the kernel publishes, by service and port. Raises BalancerFailed."""
+        if self._ingress is None:
+            return {}
+        return await self._ingress.traffic(
+            {
+                str(PublishedPort(port.protocol, port.published_port)): service.service_name
+                for service in in_kernel(table)
+                for port in routed_ports(service.ports)
+            }
+        )
+
+    async def remove(self) -> None:
+        """Stops publishing any ports."""
+        self._reservation.replace(())
+        await self.embedded.apply(EndpointTable())
+        if self._ingress is not None:
+            await self._ingress.remove()
+
+    async def close(self) -> None:
+        """What the kernel publishes stays, for a successor to take over."""
+        self._reservation.replace(())
+        if self._ingress is not None:
+            self._ingress.close()
+        await self.embedded.close()
+
+
+async def probe_published(
+    table: EndpointTable,
+    ports: PublishedPorts,
+    examination: pb.NetworkExamination,
+    *,
+    node_id: str,
+    address: IPv4Address,
+) -> pb.NetworkReport:
+    """Probes published ports on this node, as `proxy.port_probes.probe_ports`. `address`: the node's own.
+
+    The report is empty if the examination is about other networks only.
+    """
+    service_id = examination.service_id
+    if not service_id and table.ingress_id not in ("", *examination.network_ids):
+        return pb.NetworkReport()
+    services = [each for each in in_kernel(table) if service_id in ("", each.service_id)]
+    has_place = own_place(table, node_id) is not None
+    forwards = ingress_ports(services, table.ingress_id) if has_place else {}
+    anywhere = from_here(str(address))
+
+    async def ask(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        asked = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
+        probe.is_elsewhere = not is_here(asked)
+        if probe.is_elsewhere:
+            return
+        forward = forwards.get(str(PublishedPort(port.protocol, port.published_port)))
+        count = len(forward.targets) if forward is not None else 0
+        # The kernel balances round robin: this reaches each task once.
+        turns = min(count or 1, ASKED_MAX)
+        refused = await refusals(port.protocol, [(asked, port.published_port)] * turns)
+        probe.answered = not refused
+        if refused and count:
+            note_refusal(probe, refused[0])
+        elif refused:
+            probe.error = NOBODY if has_place else NO_PLACE
+
+    by_daemon = await ports.embedded.examine(pb.NetworkExamination(service_id=service_id))
+    by_kernel = await probe_ports(services if ports.uses_kernel else [], service_id, ask)
+    return pb.NetworkReport(
+        asked_ports=True,
+        ports=[*by_daemon.ports, *by_kernel.ports],
+        ports_left_out=by_daemon.ports_left_out + by_kernel.ports_left_out,
+    )
+
+
+def own_place(table: EndpointTable, node_id: str) -> IngressNetwork | None:
+    """The node's own place on the ingress network."""
+    own = table.nodes.get(node_id)
+    if own is None or not own.ingress_address or not table.ingress_id:
+        return None
+    return IngressNetwork(table.ingress_id, IPv4Interface(own.ingress_address))
+
+
+def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
+    """The services whose tasks are all reached over the ingress network."""
+    ingress_id = table.ingress_id
+    return [
+        service
+        for service in table.services
+        if all(
+            _is_on(endpoint, ingress_id, table)
+            for endpoint in service.endpoints
+            if endpoint.state == pb.ENDPOINT_STATE_ACTIVE
+        )
+    ]
+
+
+def ways_back(table: EndpointTable) -> list[IPv4Address] | None:
+    """The nodes' own addresses on the ingress network; None if no service preserves its clients' addresses.
+
+    If one service does, all tasks get the ways back: this node may learn which tasks serve that service only
+    when other nodes already send them clients.
+    """
+    ports = (port for service in table.services for port in service.ports)
+    if all(port.source != pb.PORT_SOURCE_PRESERVE for port in ports):
+        return None
+    return sorted(IPv4Interface(n.ingress_address).ip for n in table.nodes.values() if n.ingress_address)
+
+
+def _is_on(endpoint: pb.TaskEndpoint, network_id: str, table: EndpointTable) -> bool:
+    has_address = any(n.network_id == network_id and n.addresses for n in endpoint.networks)
+    return has_address and endpoint.node_id in table.nodes

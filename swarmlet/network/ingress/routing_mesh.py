@@ -1,0 +1,320 @@
+"""Published ports of the routing mesh, in the kernel.
+
+    client -> host: published port -> link -> the node's ingress namespace:
+    published port -> a task and its target port -> the ingress network -> the task
+
+One of two back ends, IPVS and nftables, makes the rules (`network.ingress.backend`). Where a predecessor used
+the other one, its rules are removed only when ours stand, so that no new connection is lost. Open ones
+survive a change to IPVS, because conntrack has them; a change to nftables resets them.
+
+Called with everything that is published, at every change and every few seconds; compares it with what the
+kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
+back that `returnpaths` makes in their own namespace. The ingress network itself is an overlay, and ports
+published in host mode are the engine's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.port_targets import routed_ports, with_targets
+from swarmlet.network.balancer.factory import AUTO
+from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
+from swarmlet.network.ingress.ipvs import IPVS
+from swarmlet.network.ingress.namespace import INNER_END, HostSide, Inside, Names
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink.namespaces import Namespace, scratch
+from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.network.traffic import Traffic, TrafficCount
+from swarmlet.network.virtual_services import BalancerFailed
+
+_HEADERS_BYTES = 40
+"""IPv4's and TCP's, in front of every segment."""
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class IngressNetwork:
+    """The node's own place on the ingress network."""
+
+    network_id: str
+    address: IPv4Interface
+    """Its MAC is 02:42 and the bytes of the address, as everywhere on the cluster's networks."""
+
+
+Attach = Callable[[str, str], Awaitable[str]]
+"""`Overlays.attach`: network id, MAC -> name of an interface in the host's namespace that is plugged
+into the network. Called when the ingress namespace has none, for example because it was deleted."""
+
+
+def ingress_ports(services: Iterable[pb.ServiceEndpoints], network_id: str) -> Forwards:
+    """What the endpoint table publishes, with the tasks' addresses on that network. Pure."""
+    found: dict[str, Forward] = {}
+    for service in services:
+        tasks = [
+            (endpoint.state, address, target_of)
+            for endpoint, target_of in with_targets(service)
+            if (address := _address_on(endpoint, network_id)) is not None
+        ]
+        for port in routed_ports(service.ports):
+            serving: dict[int, list[tuple[IPv4Address, int]]] = defaultdict(list)
+            for state, address, target_of in tasks:
+                if (target := target_of(port)) is not None:
+                    serving[state].append((address, target))
+            host_address = IPv4Address(port.host_ip or 0)
+            forward = Forward(
+                protocol=word_of(pb.PortProtocol, port.protocol),
+                number=port.published_port,
+                targets=tuple(sorted(serving[pb.ENDPOINT_STATE_ACTIVE])),
+                draining=tuple(sorted(serving[pb.ENDPOINT_STATE_DRAINING])),
+                host_address=None if host_address.is_unspecified else host_address,
+                preserves_source=port.source == pb.PORT_SOURCE_PRESERVE,
+            )
+            found[str(forward)] = forward
+    return found
+
+
+BACKENDS: Sequence[PortBackend] = (IPVS, NFTABLES)
+"""In the order in which they are tried."""
+
+
+async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
+    """The first back end whose rules the kernel accepts, and why those before it do not work.
+
+    Each is tried in a temporary namespace; if one is `wanted` by its name, only that one.
+    """
+    reasons = []
+    for backend in (each for each in BACKENDS if wanted in (AUTO, each.name)):
+        try:
+            await asyncio.to_thread(scratch, backend.try_out)
+        except (FailedPrecondition, OSError) as error:
+            reasons.append(str(error))
+        else:
+            return backend, "; ".join(reasons)
+    return None, "; ".join(reasons)
+
+
+class Ingress:
+    """The published ports of one node. Needs root; one caller at a time."""
+
+    def __init__(
+        self,
+        owner: str,
+        attach: Attach,
+        *,
+        backend: PortBackend = NFTABLES,
+        host: Path = Path("/proc/self/ns/net"),
+    ) -> None:
+        """`owner`: tells nodes on one machine apart in the names of interfaces and namespaces.
+
+        `backend`: one that the kernel supports, see `choose_backend`. `host`: the namespace that the ports
+        are published in. Raises PermissionError without root. Changes nothing yet.
+        """
+        names = Names.of(owner)
+        self._attach = attach
+        self._path = names.namespace
+        self._link = names.link
+        self._host = Namespace(host)
+        self._backend = backend
+        self._outside, self._within = HostSide(names, backend.guard(names.link)), Inside(names)
+        self._inside: Namespace | None = None
+        self._host_rules: HostRules | None = None
+        self._inner_rules: InnerRules | None = None
+        self._ports: Forwards = {}
+        self._network: IngressNetwork | None = None
+        self._is_alone = False
+        """Whether the rules of other back ends are known to be gone."""
+        self._traffic = TrafficCount()
+
+    async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool = False) -> int:
+        """Publishes these ports, and no others.
+
+        Touches only what differs from the last call; `verify` also compares with what the kernel really has,
+        and repairs that. Without a network every client is refused. Returns how much other programs had
+        changed, at least 1 if anything. Raises BalancerFailed if the kernel refuses, and FailedPrecondition
+        if something that the back end needs is not installed. The next call then starts from what the kernel
+        has.
+        """
+        known = self._ports
+        wanted = {}
+        for key, port in ports.items():
+            now = port if network is not None else replace(port, targets=(), draining=())
+            # Keep the same object for the same port, so that later comparisons are quick.
+            wanted[key] = known[key] if known.get(key) == now else now
+        repaired = 0
+        if verify or self._inside is None:
+            repaired += await self._settle()
+        if verify or network != self._network:
+            repaired += await self._plug(network, was_there=network == self._network)
+        repaired += await self._namespace().run(partial(self._write_inner, network, wanted, verify=verify))
+        repaired += await self._host.run(partial(self._write_host, wanted, verify=verify))
+        if not self._is_alone:
+            await self._namespace().run(partial(self._leave_others, inside=True))
+            await self._host.run(partial(self._leave_others, inside=False))
+            self._is_alone = True
+        changed = [(known.get(key), wanted.get(key)) for key in known.keys() | wanted.keys()]
+        changed = [(before, now) for before, now in changed if before is not now]
+        await self._forget_flows(changed)
+        await self._reset_connections(changed)
+        self._ports = wanted
+        return repaired
+
+    async def traffic(self, services: Mapping[str, str]) -> Mapping[tuple[str, str], Traffic]:
+        """As `TrafficCount.take`; empty before the first `sync`. Works at any time. Raises BalancerFailed."""
+        inside, rules = self._inside, self._inner_rules
+        if inside is None or rules is None:
+            return {}
+        # All in the namespace's thread, so that readings are added in the order they were taken.
+        return await inside.run(lambda: self._traffic.take(rules.traffic(), services))
+
+    async def remove(self) -> None:
+        """Takes everything out of the kernel, including what a killed predecessor left. Idempotent."""
+        await asyncio.to_thread(self._leave)
+        await self._host.run(self._remove_host)
+        self._ports, self._network = {}, None
+
+    def close(self) -> None:
+        """Ends the threads. The ports stay published, for a successor to take over."""
+        self._leave()
+        self._host.close()
+
+    # ---- the place
+
+    async def _settle(self) -> int:
+        """Makes the namespace and the link if missing. Returns how much was missing, 0 the first time."""
+        first = self._inside is None
+        missing = 0
+        if self._inside is not None:
+            missing += await self._inside.run(self._within.hold)
+        stands = await self._host.run(self._outside.stands)
+        if stands and first:
+            self._inside = await asyncio.to_thread(Namespace, self._path)
+        if not stands or not await self._namespace().run(self._within.has_link):
+            missing += 1
+            await asyncio.to_thread(self._leave)
+            await self._host.run(self._outside.make)
+            self._inside = await asyncio.to_thread(Namespace, self._path)
+        missing += await self._host.run(self._outside.settle)
+        missing += await self._namespace().run(self._within.settle)
+        if missing and not first:
+            log.warning("repaired the rules for published ports", link=self._link, places=missing)
+        return 0 if first else missing
+
+    def _leave_others(self, *, inside: bool) -> None:
+        """Removes the rules of other back ends. A predecessor may have used one."""
+        for other in BACKENDS:
+            if other is not self._backend:
+                other.leave(self._link, inside=inside)
+
+    async def _plug(self, network: IngressNetwork | None, *, was_there: bool) -> int:
+        """Connects the namespace to the ingress network. Returns how much was missing if `was_there`."""
+        inside = self._namespace()
+        plugged_into = await inside.run(self._within.plugged_into)
+        self._network = None
+        if network is None:
+            await inside.run(self._within.unplug)
+            return 0
+        missing = 0
+        mac = mac_of(network.address.ip)
+        if plugged_into != network.network_id:
+            missing += 1
+            await inside.run(self._within.unplug)
+            interface = await self._attach(network.network_id, mac)
+            await self._host.run(lambda: self._outside.plug(interface))
+        settle = partial(self._within.settle_network, network.network_id, network.address, mac)
+        missing += await inside.run(settle)
+        self._network = network
+        return missing if was_there else 0
+
+    def _namespace(self) -> Namespace:
+        if self._inside is None:
+            raise BalancerFailed("the ingress namespace does not exist")
+        return self._inside
+
+    def _leave(self) -> None:
+        """Blocking."""
+        inside, self._inside = self._inside, None
+        self._inner_rules = self._network = None
+        if inside is not None:
+            inside.close()
+
+    # ---- rules
+
+    def _write_inner(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool) -> int:
+        if self._inner_rules is None:
+            self._inner_rules = self._backend.inside()
+        own = None if network is None else network.address.ip
+        segment_bytes_max = self._within.mtu() - _HEADERS_BYTES
+        return self._inner_rules.write(own, segment_bytes_max, ports, verify=verify)
+
+    def _write_host(self, ports: Forwards, *, verify: bool) -> int:
+        if self._host_rules is None:
+            self._host_rules = self._backend.on_host(self._link)
+        return self._host_rules.write(ports, verify=verify)
+
+    def _remove_host(self) -> None:
+        host_rules, self._host_rules = self._host_rules, None
+        (host_rules or self._backend.on_host(self._link)).remove()
+        self._leave_others(inside=False)
+        self._outside.remove()
+
+    async def _forget_flows(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
+        """Ends UDP flows that the rules would now send elsewhere, since those in use never end by themselves.
+
+        `changed`: ports before and now; None if not published.
+        """
+        by_link, to_tasks = {}, {}
+        for before, now in changed:
+            port = now or before
+            if port is not None and port.protocol == "udp":
+                by_link[port.number] = partial(_is_published, now)
+                to_tasks[port.number] = _staying(before, now)
+        if by_link:
+            await self._host.run(lambda: flows.forget_published(by_link, INNER_END.ip))
+            await self._namespace().run(lambda: flows.forget_ports(to_tasks))
+
+    async def _reset_connections(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
+        """Resets connections to tasks that are gone, whose clients would else wait a quarter of an hour.
+
+        IPVS does so itself, but not for the connections that it took over from nftables.
+        """
+        stay = {
+            (now.protocol_number, now.number): now.backends
+            for before, now in changed
+            if now is not None
+            and now.protocol != "udp"
+            and (before is None or before.backends - now.backends)
+        }
+        if stay:
+            await self._namespace().run(lambda: flows.reset_ports(stay))
+
+
+def _is_published(port: Forward | None, asked: IPv4Address) -> bool:
+    """In the host's namespace: whether clients who send to this address reach the port."""
+    return port is not None and port.host_address in (None, asked) and is_here(str(asked))
+
+
+def _staying(before: Forward | None, now: Forward | None) -> Collection[tuple[IPv4Address, int]]:
+    """The tasks, with their ports, whose flows go on as they are."""
+    if now is None or (before is not None and before.preserves_source != now.preserves_source):
+        return ()
+    return now.targets
+
+
+def _address_on(endpoint: pb.TaskEndpoint, network_id: str) -> IPv4Address | None:
+    texts = (text for each in endpoint.networks if each.network_id == network_id for text in each.addresses)
+    return next((IPv4Interface(text).ip for text in texts if ":" not in text), None)

@@ -1,0 +1,191 @@
+"""Chains of our own in iptables' tables, which leave all others alone. Each table is written in one
+transaction.
+
+Where methods take tables, "nat" means our chain in that table for the usual hook, and "nat POSTROUTING" our
+chain for another hook, which has the hook in its name.
+
+The first write chooses a variant that the kernel accepts, for the whole process: it tries the system's
+`iptables`, which the engine uses too, then nf_tables, then legacy. The command runs in the namespace of the
+calling thread.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import ClassVar
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.netfilter.rulestate import RuleState, rule_state
+from swarmlet.network.virtual_services import BalancerFailed
+
+_VARIANTS = ("iptables", "iptables-nft", "iptables-legacy")
+_COMMAND_SECONDS_MAX = 60.0
+_LOCK_SECONDS_MAX = 10
+_ERROR_TEXT_MAX = 500
+_HOOKS = "PREROUTING|INPUT|FORWARD|OUTPUT|POSTROUTING"
+
+
+@dataclass(frozen=True)
+class Rules:
+    """What is in one chain."""
+
+    condition: str
+    """Which packets go through the chain, as iptables matches."""
+    rules: Sequence[str]
+    """Matches and targets, one rule each."""
+
+
+class Iptables:
+    """The chains `chain` and `chain`-HOOK in the tables that are written. Blocking."""
+
+    _variant: ClassVar[str | None] = None
+
+    def __init__(self, chain: str, hook: str = "OUTPUT") -> None:
+        """`hook`: the built-in chain that jumps to ours, before everything else in it."""
+        self._chain = chain
+        self._hook = hook
+        own = rf"{chain}(?:-(?:{_HOOKS}))?"
+        self._ours = re.compile(rf"-A {own} |-A (?:{_HOOKS}) .*-[jg] {own}$")
+        self._present: dict[str, frozenset[str]] | None = None
+        self._seen: RuleState | None = None
+        """The state of all rules when `_present` was read."""
+        self._tables: Mapping[str, Rules] | None = None
+        self._written: frozenset[str] = frozenset()
+        """Our rules as the kernel listed them after `_tables` was written."""
+
+    def read(self) -> frozenset[str]:
+        """Our rules, each with its table in front. Raises BalancerFailed.
+
+        Before the first write, looks in every variant that a predecessor may have used.
+        """
+        seen = rule_state()
+        if self._present is None or seen != self._seen:
+            self._present = self._listed() if seen.may_have(self._chain) else {}
+            self._seen = seen
+        return frozenset().union(*self._present.values())
+
+    def differing(self) -> int:
+        """How many rules differ from what was written; 0 before the first write. Raises BalancerFailed."""
+        return 0 if self._tables is None else len(self.read() ^ self._written)
+
+    def settle(self, tables: Mapping[str, Rules], *, verify: bool = True) -> int:
+        """Writes these rules if they differ from the last ones or, with `verify`, if another program has
+        changed them. Returns how many it has changed. Raises as `write`."""
+        broken = self.differing() if verify else 0
+        if broken or tables != self._tables:
+            self.write(tables)
+        return broken
+
+    def write(self, tables: Mapping[str, Rules]) -> frozenset[str]:
+        """Replaces our rules as they were last read or written. Returns them as they are listed now.
+
+        Raises BalancerFailed, also if another program has removed rules of ours since; a table is written
+        whole or not at all. Raises FailedPrecondition if iptables is not installed.
+        """
+        if self._present is None:
+            self.read()
+        present, self._present, self._tables = self._present or {}, None, None
+        refusal: FailedPrecondition | None = None
+        for variant in _VARIANTS if self._variant is None else (self._variant,):
+            try:
+                self._restore(variant, self._replacement(tables, present.get(variant, ())))
+            except FailedPrecondition as error:
+                # A kernel without nf_tables for IPv4 reads as empty and refuses the first write.
+                refusal = refusal or error
+            else:
+                Iptables._variant = variant
+                self._written, self._tables = self.read(), tables
+                return self._written
+        assert refusal is not None
+        raise refusal
+
+    def remove(self, tables: Iterable[str]) -> frozenset[str]:
+        """Removes the chains from these tables. Returns what was there. Idempotent."""
+        there = self.read()
+        self._tables = None
+        for variant, present in (self._present or {}).items():
+            if not present:
+                continue
+            text = []
+            for each in tables:
+                table, _, chain = self._place(each)
+                text += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, present)]
+                text += [f"-X {chain}", "COMMIT"]
+            self._restore(variant, "\n".join(text) + "\n")
+        self._present = None
+        return there
+
+    def _listed(self) -> dict[str, frozenset[str]]:
+        if self._variant is not None:
+            return {self._variant: self._saved(self._variant)}
+        present = {}
+        for variant in _VARIANTS:
+            with suppress(FailedPrecondition):
+                present[variant] = self._saved(variant)
+        return present
+
+    def _replacement(self, tables: Mapping[str, Rules], present: Iterable[str]) -> str:
+        lines = []
+        for each, wanted in tables.items():
+            table, hook, chain = self._place(each)
+            # This line creates our chain, or empties an existing one.
+            lines += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, present)]
+            lines += [f"-A {chain} {rule}" for rule in wanted.rules]
+            lines += [f"-I {hook} {wanted.condition} -j {chain}", "COMMIT"]
+        return "\n".join(lines) + "\n"
+
+    def _place(self, name: str) -> tuple[str, str, str]:
+        """Table, hook, and our chain that it jumps to."""
+        table, _, hook = name.partition(" ")
+        return table, hook or self._hook, f"{self._chain}-{hook}" if hook else self._chain
+
+    def _without_jumps(self, name: str, present: Iterable[str]) -> list[str]:
+        """The commands that remove our jumps from a built-in chain."""
+        table, hook, _ = self._place(name)
+        before = f"{table} -A {hook} "
+        return [f"-D {hook} {rule[len(before) :]}" for rule in present if rule.startswith(before)]
+
+    def _saved(self, variant: str) -> frozenset[str]:
+        found = set()
+        table = ""
+        for line in _run([f"{variant}-save"], "").splitlines():
+            if line.startswith("*"):
+                table = line[1:]
+            elif self._ours.match(line):
+                found.add(f"{table} {line}")
+        return frozenset(found)
+
+    def _restore(self, variant: str, text: str) -> None:
+        _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_SECONDS_MAX)], text)
+
+
+def has_iptables() -> bool:
+    """Without the program, no engine on this host can drop forwarded packets with it either."""
+    return shutil.which("iptables-save") is not None
+
+
+def _run(command: Sequence[str], text: str) -> str:
+    try:
+        done = subprocess.run(
+            command,
+            input=text,
+            capture_output=True,
+            text=True,
+            # Comments in other programs' rules may not be UTF-8.
+            errors="surrogateescape",
+            check=False,
+            timeout=_COMMAND_SECONDS_MAX,
+        )
+    except FileNotFoundError as error:
+        raise FailedPrecondition(f"{command[0]} is missing; install the package iptables") from error
+    except subprocess.TimeoutExpired as error:
+        raise BalancerFailed(f"{command[0]} did not end within {_COMMAND_SECONDS_MAX:.0f} s") from error
+    if done.returncode != 0:
+        why = " ".join(done.stderr.split())[:_ERROR_TEXT_MAX]
+        raise BalancerFailed(f"{command[0]} refused a change: {why}")
+    return done.stdout

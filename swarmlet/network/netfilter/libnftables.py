@@ -1,0 +1,191 @@
+"""The nftables library, in this process: a change takes a millisecond, starting `nft` takes thirty."""
+
+from __future__ import annotations
+
+import ctypes
+import ctypes.util
+import functools
+import json
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, nft_gen_msg
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
+from swarmlet.network.virtual_services import BalancerFailed
+
+_JSON_OUTPUT = 1 << 4
+_TERSE_OUTPUT = 1 << 11
+_ERROR_TEXT_MAX = 500
+_TRIED = "ip6 swarmlet_tried"
+_GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
+
+
+def generation() -> int:
+    """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
+    try:
+        with RouteSocket(NETLINK_NETFILTER) as kernel:
+            answer = kernel.get(_GET_GENERATION, encode(nft_gen_msg))
+    except OSError as error:
+        raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
+    if answer is None:
+        raise BalancerFailed("nftables did not return its generation")
+    return int(decode(nft_gen_msg, answer).get_attr("NFTA_GEN_ID"))
+
+
+class Generations:
+    """Remembers the generation at which tables of a namespace were known to be as they were written.
+
+    Reading the generation takes microseconds, listing the rules of hundreds of services a tenth of a second.
+    While the generation stays the same, the rules need not be listed.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[str, int] = {}
+
+    def stands(self, table: str) -> bool:
+        """Whether the table is certainly still as it was written. Raises BalancerFailed."""
+        return self._known.get(table) == generation()
+
+    def assume(self, table: str) -> None:
+        """Notes that the table is as it was written, or will be after `transact`. Raises BalancerFailed."""
+        self._known[table] = generation()
+
+    def forget(self, table: str) -> None:
+        self._known.pop(table, None)
+
+    def transact(self, table: str, change: Callable[[], int | None]) -> None:
+        """Runs `change`. Tables still stand afterwards unless another program had a transaction meanwhile.
+
+        `change` returns the number of its own transactions, None for one.
+        """
+        before = generation()
+        standing = [each for each, number in self._known.items() if number == before]
+        self._known.pop(table, None)
+        after = before + (change() or 1)
+        if generation() == after:
+            self._known.update(dict.fromkeys(standing, after))
+
+
+class Nft:
+    """One context of the library. Works on the calling thread's namespace; one thread at a time."""
+
+    def __init__(self) -> None:
+        """Raises FailedPrecondition if the library is not installed."""
+        self.generations = Generations()
+        self._library = _load()
+        self._context = ctypes.c_void_p(self._library.nft_ctx_new(0))
+        # An open context's socket keeps the network namespace alive after all processes have left it.
+        self._free = weakref.finalize(self, self._library.nft_ctx_free, self._context)
+        self._free.atexit = False
+        self._library.nft_ctx_buffer_output(self._context)
+        self._library.nft_ctx_buffer_error(self._context)
+
+    def run(self, commands: str) -> None:
+        """Runs all commands as one transaction. When it raises BalancerFailed, none took effect."""
+        self._library.nft_ctx_output_set_flags(self._context, 0)
+        if self._library.nft_run_cmd_from_buffer(self._context, commands.encode()) != 0:
+            raise BalancerFailed(f"nftables refused a change: {self._error()}")
+        self._drop_cache()
+
+    def write_anew(self, table: str, commands: str) -> int:
+        """Writes a table, such as "ip example", in place of the present one.
+
+        `commands` name the table in every line. A packet on its way during the change would find neither the
+        old nor the new rules, so a copy of the new ones stands in. Returns the number of transactions. Raises
+        BalancerFailed.
+        """
+        if self.listed(f"list table {table}", elements=False) is None:
+            self.run(f"add table {table}\n{commands}")
+            return 1
+        copy = _copy_of(table)
+        self.run(_in_place(copy, commands.replace(f" {table} ", f" {copy} ")))
+        try:
+            self.run(_in_place(table, commands))
+        finally:
+            self.run(f"delete table {copy}")
+        return 3
+
+    def remove(self, table: str) -> None:
+        """Idempotent; also removes the copy that a killed process may have left. Raises BalancerFailed."""
+        self.run("\n".join(f"add table {each}\ndelete table {each}" for each in (table, _copy_of(table))))
+
+    def listed(self, command: str, *, elements: bool = True) -> list[dict[str, Any]] | None:
+        """The output of a `list ...` command; None if its object does not exist.
+
+        Without `elements`, maps and sets are listed without their contents.
+        """
+        flags = _JSON_OUTPUT if elements else _JSON_OUTPUT | _TERSE_OUTPUT
+        self._library.nft_ctx_output_set_flags(self._context, flags)
+        if self._library.nft_run_cmd_from_buffer(self._context, command.encode()) != 0:
+            error = self._error()
+            if "No such file or directory" in error:
+                return None
+            raise BalancerFailed(f"nftables cannot be read: {error}")
+        output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
+        objects: list[dict[str, Any]] = json.loads(output)["nftables"]
+        self._drop_cache()
+        return objects
+
+    def close(self) -> None:
+        self._free()
+        self._context.value = None
+
+    def _drop_cache(self) -> None:
+        """The library caches half a MiB for each table, and reads it again after every change anyway.
+
+        It has no call for this, but does it after any error. Every container has contexts of its own.
+        """
+        self._library.nft_run_cmd_from_buffer(self._context, b"?")
+        self._error()
+
+    def _error(self) -> str:
+        error: bytes = self._library.nft_ctx_get_error_buffer(self._context)
+        return " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
+
+
+def _copy_of(table: str) -> str:
+    return f"{table}_copy"
+
+
+def _in_place(table: str, commands: str) -> str:
+    return f"add table {table}\ndelete table {table}\nadd table {table}\n{commands}"
+
+
+def why_no_ipv6() -> str:
+    """Why nftables does not take a table for IPv6 services; empty if it does. Leaves nothing behind."""
+    try:
+        nft = Nft()
+        try:
+            nft.run(
+                f"add table {_TRIED}\n"
+                f"add chain {_TRIED} output {{ type nat hook output priority -100; policy accept; }}\n"
+                f"delete table {_TRIED}"
+            )
+        finally:
+            nft.close()
+    except FailedPrecondition as error:
+        return str(error)
+    return ""
+
+
+@functools.cache
+def _load() -> ctypes.CDLL:
+    name = ctypes.util.find_library("nftables") or "libnftables.so.1"
+    try:
+        library = ctypes.CDLL(name)
+    except OSError as error:
+        raise FailedPrecondition(
+            f"the nftables library is missing ({error}); install the package nftables"
+        ) from error
+    library.nft_ctx_new.restype = ctypes.c_void_p
+    library.nft_ctx_free.argtypes = [ctypes.c_void_p]
+    library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
+    library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
+    library.nft_ctx_output_set_flags.argtypes = [ctypes.c_void_p, ctypes.c_uint]
+    library.nft_run_cmd_from_buffer.argtypes = [ctypes.c_void_p, ctypes.c_char_p]
+    return library

@@ -1,0 +1,285 @@
+"""An nftables table of our own: rules as text, and elements of maps and sets that change one by one.
+
+Only what differs from the last time is written. When rules change, other than by new ones at the end, the
+whole table is written anew. Conntrack keeps established connections as they are, and new ones find complete
+rules at any moment.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from functools import lru_cache
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import structlog
+
+from swarmlet.network.netfilter import nft_elements as elements
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.virtual_services import Address, BalancerFailed
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+
+_FAMILIES = {"ip": socket.AF_INET, "ip6": socket.AF_INET6}
+
+log = structlog.get_logger(__name__)
+
+
+class Word(NamedTuple):
+    """One part of a key or value: as text for nftables, and as bytes for the kernel."""
+
+    text: str
+    packed: bytes
+
+
+class ElementKey(NamedTuple):
+    """Names one element: its map or set, and its key there."""
+
+    name: str
+    key: tuple[Word, ...]
+
+
+Elements = Mapping[ElementKey, tuple[Word, ...]]
+"""Their values; those of sets are empty."""
+
+
+# Cached, since most containers of a node have the same services.
+@lru_cache(maxsize=1 << 14)
+def address(value: Address) -> Word:
+    return Word(str(value), value.packed)
+
+
+def protocol(name: str, number: int) -> Word:
+    return Word(name, bytes([number, 0, 0, 0]))
+
+
+def port(number: int) -> Word:
+    return Word(str(number), struct.pack("!HH", number, 0))
+
+
+@lru_cache
+def number(value: int) -> Word:
+    return Word(str(value), struct.pack("=I", value))
+
+
+def mac(text: str) -> Word:
+    return Word(text, bytes.fromhex(text.replace(":", "")))
+
+
+def goto(chain: str) -> Word:
+    return Word(f"goto {chain}", b"")
+
+
+class RuleTable(Generic[K, V]):
+    """A table in the calling thread's namespace; every call has to come from the same one. Blocking.
+
+    Each key and value given to `write` stands for some elements; no two of them share an element.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        elements_of: Callable[[Iterable[V]], Elements],
+        *,
+        family: str = "ip",
+        nft: Nft | None = None,
+    ) -> None:
+        """`nft`: for tables of one namespace that share it. Raises FailedPrecondition if the library is not
+        installed."""
+        self.name = name
+        self._table = f"{family} {name}"
+        self._family = _FAMILIES[family]
+        self._elements_of = elements_of
+        self._nft = nft if nft is not None else Nft()
+        self._generations = self._nft.generations
+        self._commands = ""
+        self._known: dict[K, V] | None = None
+        self._left: Elements = {}
+        """Old elements that stay in the kernel until the next change, see `elements.is_led_to`."""
+        self._listed: frozenset[str] = frozenset()
+
+    def write(self, commands: str, wanted: Mapping[K, V], *, verify: bool = False) -> int:
+        """Makes these the table's rules and elements. Raises BalancerFailed.
+
+        `commands`: add maps, sets, chains and rules to an empty table. With `verify`, repairs what another
+        program has changed, and returns the number of keys concerned: all, and at least 1, if it was a rule.
+        """
+        repaired = 0
+        if verify and self._known is not None:
+            repaired = self._broken(self._known)
+            if repaired:
+                log.warning("repairing rules", table=self._table, places=repaired)
+                self._known = None
+        if not self._change(commands, wanted):
+            self._write_all(commands, wanted)
+        return repaired
+
+    def _change(self, commands: str, wanted: Mapping[K, V]) -> bool:
+        """Writes only what differs; False if the table has to be written anew."""
+        known = self._known
+        if known is None:
+            return False
+        different = [key for key in known.keys() | wanted.keys() if _differ(known.get(key), wanted.get(key))]
+        try:
+            if not self._add_rules(commands):
+                return False
+            if different:
+                before = self._elements_of(known[key] for key in different if key in known)
+                self._exchange(before, self._elements_of(wanted[key] for key in different if key in wanted))
+        except BalancerFailed:
+            # The kernel does not have what was written.
+            return False
+        self._known = dict(wanted)
+        return True
+
+    def _add_rules(self, commands: str) -> bool:
+        """Adds the rules that are new at the end; False if the table has to be written anew."""
+        if commands == self._commands:
+            return True
+        added = commands.removeprefix(f"{self._commands}\n")
+        if added == commands or not self._generations.stands(self._table):
+            return False
+        self._generations.transact(self._table, lambda: self._nft.run(added))
+        self._learn_rules(commands)
+        return self._generations.stands(self._table)
+
+    def _exchange(self, before: Elements, after: Elements) -> None:
+        if before == after:
+            return
+        held = {**self._left, **before}
+        left = {
+            element: value
+            for element, value in before.items()
+            if element not in after and elements.is_led_to(element.name)
+        }
+        # Elements that stay are not touched: they may have counters.
+        out = [_packed(e, value) for e, value in held.items() if e not in left and after.get(e) != value]
+        into = [_packed(element, value) for element, value in after.items() if held.get(element) != value]
+        self._generations.transact(
+            self._table, lambda: elements.exchange(self.name, out, into, family=self._family)
+        )
+        self._left = left
+
+    def present(self) -> list[tuple[str, str, str]] | None:
+        """The elements that the kernel has, as text: map or set, key, value; None if there is no table.
+
+        Raises BalancerFailed.
+        """
+        objects = self._nft.listed(f"list table {self._table}")
+        return None if objects is None else list(_listed_elements(objects))
+
+    def counted(self, name: str) -> dict[tuple[Any, ...], tuple[int, int]]:
+        """Key -> packets and bytes, of a set that counts, in one read. Raises BalancerFailed."""
+        objects = self._nft.listed(f"list set {self._table} {name}") or []
+        elements = [each["elem"] for entry in objects for each in entry.get("set", {}).get("elem", [])]
+        return {
+            tuple(each["val"]["concat"]): (each["counter"]["packets"], each["counter"]["bytes"])
+            for each in elements
+        }
+
+    def remove(self) -> None:
+        """Idempotent. Raises BalancerFailed."""
+        self._known = None
+        self._generations.forget(self._table)
+        self._nft.remove(self._table)
+
+    def close(self) -> None:
+        self._nft.close()
+
+    def _write_all(self, commands: str, wanted: Mapping[K, V]) -> None:
+        self._known = None
+        text = [commands]
+        by_name: dict[str, list[str]] = defaultdict(list)
+        for element, value in self._elements_of(wanted.values()).items():
+            by_name[element.name].append(_text(element.key) + (f" : {_text(value)}" if value else ""))
+        for name, each in by_name.items():
+            text.append(f"add element {self._table} {name} {{ {', '.join(each)} }}")
+        self._generations.assume(self._table)
+        self._generations.transact(self._table, lambda: self._nft.write_anew(self._table, "\n".join(text)))
+        self._learn_rules(commands)
+        self._known, self._left = dict(wanted), {}
+
+    def _learn_rules(self, commands: str) -> None:
+        """Notes how nftables lists the rules just written, which differs from version to version."""
+        self._listed = _rules(self._nft.listed(f"list table {self._table}", elements=False) or [])
+        self._commands = commands
+
+    def _broken(self, known: Mapping[K, V]) -> int:
+        """How many keys' elements in the kernel differ from what was written."""
+        if self._generations.stands(self._table):
+            return 0
+        self._generations.assume(self._table)
+        objects = self._nft.listed(f"list table {self._table}")
+        if objects is None or _rules(objects) != self._listed:
+            self._generations.forget(self._table)
+            return max(len(known), 1)
+        expected = _as_listed(self._elements_of(known.values()))
+        differing = expected ^ (set(_listed_elements(objects)) - _as_listed(self._left))
+        if not differing:
+            return 0
+        self._generations.forget(self._table)
+        owners = {
+            (name, key): owner
+            for owner, value in known.items()
+            for name, key, _ in _as_listed(self._elements_of([value]))
+        }
+        return len({owners.get((name, key), (name, key)) for name, key, _ in differing})
+
+
+def _differ(before: V | None, after: V | None) -> bool:
+    return before is not after and before != after
+
+
+def _text(words: Iterable[Word]) -> str:
+    return " . ".join([word.text for word in words])
+
+
+def _as_listed(elements: Elements) -> set[tuple[str, str, str]]:
+    return {(element.name, _text(element.key), _text(value)) for element, value in elements.items()}
+
+
+def _packed(element: ElementKey, value: tuple[Word, ...]) -> elements.Element:
+    key = b"".join(word.packed for word in element.key)
+    if not value:
+        return element.name, key, b""
+    if value[0].text.startswith("goto "):
+        return element.name, key, value[0].text.removeprefix("goto ")
+    return element.name, key, b"".join(word.packed for word in value)
+
+
+def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
+    """Chains, rules with their positions, and the definitions of maps and sets; no handles, no elements."""
+    found = set()
+    places: dict[str, int] = defaultdict(int)
+    for entry in objects:
+        for kind in entry.keys() & {"chain", "rule", "map", "set"}:
+            shown = {name: value for name, value in entry[kind].items() if name not in ("handle", "elem")}
+            if kind == "rule":
+                places[shown["chain"]] += 1
+                shown["place"] = places[shown["chain"]]
+            found.add(json.dumps({kind: shown}, sort_keys=True))
+    return frozenset(found)
+
+
+def _listed_elements(objects: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, str, str]]:
+    """Map or set, key, and value, of each element in a listing."""
+    for entry in objects:
+        holder = entry.get("map") or entry.get("set") or {}
+        for element in holder.get("elem", []):
+            key, value = element if isinstance(element, list) else (element, None)
+            yield holder["name"], _listed_text(key), "" if value is None else _listed_text(value)
+
+
+def _listed_text(shown: Any) -> str:
+    if isinstance(shown, dict) and "elem" in shown:
+        # An element with a counter.
+        shown = shown["elem"]["val"]
+    if isinstance(shown, dict) and "concat" in shown:
+        return " . ".join(map(str, shown["concat"]))
+    if isinstance(shown, dict) and "goto" in shown:
+        return f"goto {shown['goto']['target']}"
+    return str(shown)

@@ -1,0 +1,213 @@
+"""Removes flows that conntrack has bound to a backend which takes no new connections.
+
+A UDP flow in use never ends. Nor does an unanswered connection attempt whose client reuses the port: its
+packets still go to the old address. Once the conntrack entry is removed, the next packet is balanced anew.
+
+Established connections stay while their backend drains. When it is gone, they are removed too: the client's
+next packet then reaches a backend that does not know the connection, or none, and is answered with a reset.
+
+Everything blocks, and works in the namespace of the calling thread.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+from pyroute2.netlink import NETLINK_NETFILTER, NLA_F_NESTED
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_CTNETLINK, nfgen_msg
+from pyroute2.netlink.nfnetlink.nfctsocket import (
+    IPCTNL_MSG_CT_DELETE,
+    IPCTNL_MSG_CT_GET,
+    IPS_ASSURED,
+    IPS_SEEN_REPLY,
+    nfct_msg,
+)
+
+from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, attributes, encode, nested
+from swarmlet.network.virtual_services import Address
+
+_COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+"""How many flows of any kind the calling thread's namespace has."""
+
+_GET = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET
+_DELETE = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE
+_BY_PROTOCOL = 1 << 3
+# For `read_flows`, from linux/netfilter/nfnetlink_conntrack.h.
+_ORIGINAL, _REPLY, _STATUS = 1, 2, 3
+_ADDRESSES, _PROTOCOL = 1, 2
+_FROM, _TO, _IN_IPV6 = 1, 2, 2
+_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
+
+# Filters for the kernel (since Linux 5.8 and 5.13), because a busy client has thousands of connections.
+_OF_UDP: Mapping[str, object] = {
+    "CTA_TUPLE_ORIG": nested({"CTA_TUPLE_PROTO": nested({"CTA_PROTO_NUM": socket.IPPROTO_UDP})}),
+    "CTA_FILTER": nested({"CTA_FILTER_ORIG_FLAGS": _BY_PROTOCOL}),
+}
+_UNANSWERED: Mapping[str, object] = {"CTA_STATUS": 0, "CTA_STATUS_MASK": IPS_SEEN_REPLY}
+_ASSURED: Mapping[str, object] = {"CTA_STATUS": IPS_ASSURED, "CTA_STATUS_MASK": IPS_ASSURED}
+_OPEN = [struct.pack("HHB", 5, 1, state) for state in (3, 4)]
+"""The attribute with a connection's state: established in TCP, and in SCTP. Most entries are closed ones."""
+
+log = structlog.get_logger(__name__)
+
+
+class _Deletion(nfgen_msg):  # type: ignore[misc]
+    """Names a flow as the kernel listed it. `nfct_msg` would lose its zone."""
+
+    nla_map = ((_ORIGINAL, "CTA_TUPLE_ORIG", "binary", NLA_F_NESTED),)
+
+
+class _Flow(NamedTuple):
+    original: bytes
+    """The attribute by which the kernel identifies the flow."""
+    protocol: int
+    port: int
+    ends: tuple[bytes, bytes]
+    """The address that the client sends to, and the one that answers."""
+    answering_port: int
+    is_connection: bool
+    """Whether it is answered, and not UDP."""
+
+
+def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
+    """Removes UDP flows and unanswered connection attempts from a virtual IP to one of these backends.
+
+    Reads the kernel's table twice for each family, however many services there are: the kernel walks the
+    whole table, flows of all namespaces included (10 ms on a large machine).
+    """
+    for family, version in ((socket.AF_INET, 4), (socket.AF_INET6, 6)):
+        wanted = {
+            (vip.packed, backend.packed)
+            for vip, backends in inactive.items()
+            if vip.version == version
+            for backend in backends
+        }
+        addresses = {address for address, _ in wanted}
+        _forget(partial(_leads_there, wanted), addresses, family, _OF_UDP, _UNANSWERED)
+
+
+def reset(stay: Mapping[Address, Collection[Address]]) -> None:
+    """Removes connections to these virtual IPs, except those to one of the backends given for each."""
+    wanted = {vip.packed: {each.packed for each in backends} for vip, backends in stay.items()}
+
+    def is_orphaned(flow: _Flow) -> bool:
+        vip, backend = flow.ends
+        return flow.is_connection and vip in wanted and backend not in wanted[vip]
+
+    for family in {socket.AF_INET if vip.version == 4 else socket.AF_INET6 for vip in stay}:
+        _forget(is_orphaned, _OPEN, family, _ASSURED)
+
+
+def reset_ports(stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]]) -> None:
+    """As `reset`, for published ports by protocol and number."""
+    wanted = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+
+    def is_orphaned(flow: _Flow) -> bool:
+        port, leads_to = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
+        return flow.is_connection and port in wanted and leads_to not in wanted[port]
+
+    _forget(is_orphaned, _OPEN, socket.AF_INET, _ASSURED)
+
+
+def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]]) -> None:
+    """Removes UDP flows to these ports, except those to one of the backends given for the port."""
+    wanted = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+
+    def is_elsewhere(flow: _Flow) -> bool:
+        is_of_udp = flow.protocol == socket.IPPROTO_UDP
+        leads_to = flow.ends[1], flow.answering_port
+        return is_of_udp and flow.port in wanted and leads_to not in wanted[flow.port]
+
+    numbers = {port.to_bytes(2, "big") for port in wanted}
+    _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
+
+
+def forget_published(is_published: Mapping[int, Callable[[IPv4Address], bool]], place: IPv4Address) -> None:
+    """Removes UDP flows that should lead to `place` but do not, and those that do but no longer should.
+
+    `is_published`: for each port, whether datagrams to a given address should lead there. Flows to the same
+    port of other addresses, such as containers' DNS queries, must stay, or they would lose their answers.
+    """
+
+    def is_elsewhere(flow: _Flow) -> bool:
+        if flow.protocol != socket.IPPROTO_UDP or flow.port not in is_published:
+            return False
+        asked, answering = flow.ends
+        return is_published[flow.port](IPv4Address(asked)) != (answering == place.packed)
+
+    numbers = {port.to_bytes(2, "big") for port in is_published}
+    _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
+
+
+def forget_sockets(asked: IPv4Address, answering: IPv4Address, port: int) -> None:
+    """Removes UDP flows to `asked` that lead to another socket of `answering` than the one at `port`."""
+
+    def is_elsewhere(flow: _Flow) -> bool:
+        is_of_udp = flow.protocol == socket.IPPROTO_UDP
+        leads_there = flow.ends == (asked.packed, answering.packed)
+        return is_of_udp and leads_there and flow.answering_port != port
+
+    _forget(is_elsewhere, {answering.packed}, socket.AF_INET, _OF_UDP)
+
+
+def _leads_there(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
+    return not flow.is_connection and flow.ends in ends
+
+
+def _forget(
+    is_wanted: Callable[[_Flow], bool], marks: Collection[bytes], family: int, *kinds: Mapping[str, object]
+) -> None:
+    """`marks`: entries that contain none of these byte strings are skipped before they are parsed."""
+    if not marks or not int(_COUNT.read_text()):
+        return
+    requests = [encode(nfct_msg, kind, nfgen_family=family) for kind in kinds]
+    with RouteSocket(NETLINK_NETFILTER) as kernel:
+        entries = (entry for request in requests for entry in kernel.dump(_GET, request))
+        marked = (entry for entry in entries if any(mark in entry for mark in marks))
+        found = set(filter(is_wanted, read_flows(marked)))
+        deletions = (
+            encode(_Deletion, {"CTA_TUPLE_ORIG": flow.original}, nfgen_family=family) for flow in found
+        )
+        refusals = kernel.apply(
+            [Change(_DELETE, 0, each, "deleting a conntrack entry", errno.ENOENT) for each in deletions]
+        )
+    if refusals:
+        raise OSError(refusals[0].number, str(refusals[0]))
+    if found:
+        log.debug("deleted conntrack entries", flows=len(found))
+
+
+def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
+    """The flows of conntrack's entries.
+
+    Reads without pyroute2, which takes 0.3 s for 1,000 flows instead of 0.05 s. Removing a backend, which
+    may take 20 ms, includes this.
+    """
+    for entry in entries:
+        values = attributes(entry, start=4)
+        original = attributes(values[_ORIGINAL])
+        protocol = attributes(original[_PROTOCOL])
+        number = protocol[_NUMBER][0]
+        is_answered = bool(int.from_bytes(values.get(_STATUS, b""), "big") & IPS_SEEN_REPLY)
+        is_connection = is_answered and number != socket.IPPROTO_UDP
+        reply = attributes(values[_REPLY])
+        ends = _address(original[_ADDRESSES], _TO), _address(reply[_ADDRESSES], _FROM)
+        port, answering_port = (
+            int.from_bytes(of.get(name, b""), "big")
+            for of, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
+        )
+        yield _Flow(values[_ORIGINAL], number, port, ends, answering_port, is_connection)
+
+
+def _address(data: bytes, number: int) -> bytes:
+    """The attribute for IPv4, or its counterpart for IPv6."""
+    values = attributes(data)
+    return values.get(number) or values.get(number + _IN_IPV6, b"")

@@ -1,0 +1,167 @@
+"""Forwarding entries, neighbours and addresses, as values and as changes.
+
+MAC and IP addresses are packed bytes here, since a network has thousands. This module sends nothing but dump
+requests.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from ipaddress import IPv4Address, IPv6Address, ip_interface
+from operator import methodcaller
+from socket import AF_BRIDGE, AF_INET, AF_INET6, inet_ntop
+from typing import NamedTuple
+
+from pyroute2.netlink import NLM_F_CREATE, NLM_F_REPLACE
+from pyroute2.netlink.rtnl import RTM_DELNEIGH, RTM_GETADDR, RTM_GETNEIGH, RTM_NEWNEIGH
+from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, ifaddrmsg
+from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NTF_SELF, NUD_NOARP, NUD_PERMANENT, ndmsg
+
+from swarmlet.network.netlink.rtnetlink import Call, Change, RouteSocket, attributes, decode, encode
+from swarmlet.network.overlay_spec import Interface
+
+NOARP: int = NUD_NOARP
+PERMANENT: int = NUD_PERMANENT
+_REPLACE = NLM_F_CREATE | NLM_F_REPLACE
+_IDENTITY = ("DST", "LLADDR", "VLAN", "PORT", "VNI", "IFINDEX", "SRC_VNI", "NH_ID")
+# For `read_entry`, from linux/neighbour.h.
+_NEIGHBOUR = struct.Struct("4xiHBx")
+_DST, _MAC, _MASTER = 1, 2, 9
+_QUALIFIERS = frozenset({5, 6, 7, 8, 13})
+
+
+class Entry(NamedTuple):
+    """A forwarding entry (MAC behind a port or a VTEP) or a neighbour (IP address with MAC)."""
+
+    link: int
+    """Its index."""
+    mac: bytes
+    address: bytes
+    """The VTEP's, or the neighbour's; empty for an entry of the bridge."""
+    state: int
+    exact: bool
+    """Whether MAC and address alone decide: the entry has no VNI, port, VLAN, interface or nexthop."""
+    raw: bytes
+    """The entry as it was read, to remove exactly this one."""
+    of_bridge: bool = False
+    """It is the bridge's entry for this link, not the link's own."""
+
+
+def list_forwarding(kernel: RouteSocket) -> tuple[list[Entry], list[Entry]]:
+    """The entries of the VXLAN devices themselves, and those of the bridge. Raises OSError."""
+    found = _entries(kernel, AF_BRIDGE)
+    return [each for each in found if not each.of_bridge], [each for each in found if each.of_bridge]
+
+
+def list_neighbours(kernel: RouteSocket, index: int) -> list[Entry]:
+    """The neighbours of one link and both families, without the kernel's for multicast. Raises OSError."""
+    found = _entries(kernel, AF_INET) + _entries(kernel, AF_INET6)
+    return [entry for entry in found if entry.link == index and entry.state != NOARP]
+
+
+def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
+    """Address -> link, of one link or all, without IPv6's link-local ones. Raises OSError."""
+    found: dict[Interface, int] = {}
+    for data in kernel.dump(RTM_GETADDR, encode(ifaddrmsg)):
+        each = decode(ifaddrmsg, data)
+        if index not in (0, each["index"]) or each["family"] not in (AF_INET, AF_INET6):
+            continue
+        address = ip_interface(
+            (each.get_attr("IFA_LOCAL") or each.get_attr("IFA_ADDRESS"), each["prefixlen"])
+        )
+        if not (address.version == 6 and address.is_link_local):
+            found[address] = each["index"]
+    return found
+
+
+def read_entry(data: bytes) -> Entry:
+    """Reads without pyroute2, which takes 1.4 s for the entries of 5,000 containers instead of 0.1 s.
+
+    They are read every few seconds, and changes, which may take 20 ms, wait meanwhile.
+    """
+    index, state, flags = _NEIGHBOUR.unpack_from(data)
+    found = attributes(data, _NEIGHBOUR.size)
+    exact = _QUALIFIERS.isdisjoint(found)
+    of_bridge = not flags & NTF_SELF and bool(flags & NTF_MASTER or _MASTER in found)
+    return Entry(index, found.get(_MAC, b""), found.get(_DST, b""), state, exact, data, of_bridge)
+
+
+def forward_to_vtep(index: int, mac: bytes, vtep: bytes) -> Change:
+    """Replaces the entry of that MAC, if there is one."""
+    return Change(RTM_NEWNEIGH, _REPLACE, _to_vtep(index, mac, vtep), "writing an FDB entry")
+
+
+def stop_forwarding(index: int, mac: bytes, vtep: bytes) -> Change:
+    return Change(RTM_DELNEIGH, 0, _to_vtep(index, mac, vtep), "removing an FDB entry", errno.ENOENT)
+
+
+def forward_to_port(index: int, mac: bytes) -> Change:
+    """A static entry of the bridge. With PERMANENT, packets would end at the bridge itself."""
+    attrs = {"NDA_LLADDR": mac_text(mac)}
+    payload = encode(ndmsg, attrs, family=AF_BRIDGE, ifindex=index, state=NOARP, flags=NTF_MASTER)
+    return Change(RTM_NEWNEIGH, _REPLACE, payload, "writing the bridge's entry of a port")
+
+
+def add_neighbour(index: int, address: bytes, mac: bytes) -> Change:
+    """Replaces the address's earlier entry."""
+    return Change(
+        RTM_NEWNEIGH, _REPLACE, _neighbour(index, address, NDA_LLADDR=mac_text(mac)), "writing a neighbour"
+    )
+
+
+def remove_neighbour(index: int, address: bytes) -> Change:
+    return Change(RTM_DELNEIGH, 0, _neighbour(index, address), "removing a neighbour", errno.ENOENT)
+
+
+def remove_entry(entry: Entry) -> Change:
+    """Removes exactly the entry that was read, whichever program made it."""
+    found = decode(ndmsg, entry.raw)
+    attrs = {f"NDA_{name}": value for name in _IDENTITY if (value := found.get_attr(name)) not in (None, "")}
+    flags = NTF_MASTER if entry.of_bridge else found["flags"]
+    payload = encode(ndmsg, attrs, family=found["family"], ifindex=entry.link, state=entry.state, flags=flags)
+    return Change(RTM_DELNEIGH, 0, payload, "removing an unexpected entry", errno.ENOENT)
+
+
+def add_address(index: int, address: Interface) -> Call:
+    flags = IFA_F_NODAD if address.version == 6 else 0
+    method = methodcaller("addr", "replace", flags=flags, **_address(index, address))
+    return Call(method, f"giving the bridge {address}")
+
+
+def remove_address(index: int, address: Interface) -> Call:
+    method = methodcaller("addr", "del", **_address(index, address))
+    return Call(method, f"taking {address} from the bridge", errno.EADDRNOTAVAIL)
+
+
+def mac_text(mac: bytes) -> str:
+    return mac.hex(":")
+
+
+def address_text(address: bytes) -> str:
+    if len(address) == 4:
+        return str(IPv4Address(address))
+    return str(IPv6Address(address)) if len(address) == 16 else "nowhere"
+
+
+def _entries(kernel: RouteSocket, family: int) -> list[Entry]:
+    return [read_entry(data) for data in kernel.dump(RTM_GETNEIGH, encode(ndmsg, family=family))]
+
+
+def _to_vtep(index: int, mac: bytes, vtep: bytes) -> bytes:
+    attrs = {"NDA_LLADDR": mac_text(mac), "NDA_DST": inet_ntop(_family(vtep), vtep)}
+    return encode(ndmsg, attrs, family=AF_BRIDGE, ifindex=index, state=NOARP | PERMANENT, flags=NTF_SELF)
+
+
+def _neighbour(index: int, address: bytes, **attrs: str) -> bytes:
+    family = _family(address)
+    attrs["NDA_DST"] = inet_ntop(family, address)
+    return encode(ndmsg, attrs, family=family, ifindex=index, state=PERMANENT)
+
+
+def _address(index: int, address: Interface) -> dict[str, object]:
+    return {"index": index, "address": str(address.ip), "prefixlen": address.network.prefixlen}
+
+
+def _family(address: bytes) -> int:
+    return AF_INET if len(address) == 4 else AF_INET6

@@ -1,0 +1,316 @@
+"""IPVS in the calling thread's namespace: its settings, services and counters. Blocking.
+
+`balancer.ipvs` and `network.ingress.ipvs` decide which services there are. Commands are pyroute2's IPVS
+messages, sent in batches: a service of ten backends takes eleven of them, and a node has hundreds of
+services.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import NamedTuple
+
+from pyroute2.netlink import CTRL_CMD_GETFAMILY, GENL_ID_CTRL, NETLINK_GENERIC, ctrlmsg, genlmsg
+from pyroute2.netlink.generic import ipvs
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.netlink.rtnetlink import (
+    Change,
+    RouteSocket,
+    attributes,
+    decode,
+    encode,
+    encode_attribute,
+    nested,
+    number_of,
+)
+from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import BalancerFailed
+
+SCHEDULER = "rr"
+MASQUERADE = "Masq"
+
+_LISTING = Path("/proc/thread-self/net/ip_vs")
+_IDLE_TCP = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
+_SETTINGS_PLACE = Path("/proc/sys/net/ipv4/vs")
+_SETTINGS = {
+    # Conntrack follows what IPVS rewrites, so that rules recognize established connections.
+    "conntrack": 1,
+    # The connections of a removed backend end at once instead of hanging.
+    "expire_nodest_conn": 1,
+    "expire_quiescent_template": 1,
+    # A reused port does not wait a second for its old connection to be forgotten.
+    "conn_reuse_mode": 0,
+}
+_MASQUERADING = 0
+_DEST, _DEST_ADDR = 2, 1
+_CACHED_MAX = 1 << 14
+"""All containers on a network get the same commands."""
+_GET_FAMILY = encode(ctrlmsg, {"CTRL_ATTR_FAMILY_NAME": ipvs.GENL_NAME}, cmd=CTRL_CMD_GETFAMILY, version=1)
+_HEADER_BYTES = 4
+# For `_counting`, from linux/ip_vs.h: attributes of a command, of a service, and of its counters.
+_SERVICE = 1
+_PROTOCOL, _PORT, _MARK, _COUNTERS = 2, 4, 5, 12
+_COUNTED = (1, 2, 4, 3, 5)
+"""The counters' numbers, in the order of `Traffic`."""
+
+_PROTOCOLS = {"TCP": socket.IPPROTO_TCP, "UDP": socket.IPPROTO_UDP, "SCTP": socket.IPPROTO_SCTP}
+_PROTOCOL_WORDS = {int(number): name.lower() for name, number in _PROTOCOLS.items()}
+
+Backend = tuple[IPv4Address, int]
+
+
+class PortService(NamedTuple):
+    """A service that packets find by their destination."""
+
+    protocol: int
+    """IPPROTO_TCP, IPPROTO_UDP or IPPROTO_SCTP."""
+    address: IPv4Address
+    port: int
+
+
+Service = int | PortService
+"""How packets find a service: by their firewall mark, or by their destination."""
+
+
+@dataclass
+class Listed:
+    """A service as the kernel has it."""
+
+    scheduler: str = SCHEDULER
+    backends: dict[Backend, tuple[str, int]] = field(default_factory=dict)
+    """Address and port (0: that of the connection) -> forwarding method and weight."""
+
+
+Command = bytes
+"""One command to IPVS, without netlink's header."""
+
+
+class _Timeouts(genlmsg):  # type: ignore[misc]
+    """`ipvsmsg` can read this attribute only as text, and cannot write it."""
+
+    nla_map = ((4, "IPVS_CMD_ATTR_TIMEOUT_TCP", "uint32"),)
+
+
+def add_service(service: Service) -> Command:
+    return _command(ipvs.IPVS_CMD_NEW_SERVICE, service)
+
+
+def reset_service(service: Service) -> Command:
+    """Sets the scheduler and flags of a new service; the backends stay."""
+    return _command(ipvs.IPVS_CMD_SET_SERVICE, service)
+
+
+def delete_service(service: Service) -> Command:
+    """Its connections lose their backends and are cut."""
+    return _command(ipvs.IPVS_CMD_DEL_SERVICE, service)
+
+
+def add_backend(service: Service, backend: Backend, weight: int) -> Command:
+    return _command(ipvs.IPVS_CMD_NEW_DEST, service) + _backend(backend, weight)
+
+
+def set_backend(service: Service, backend: Backend, weight: int) -> Command:
+    return _command(ipvs.IPVS_CMD_SET_DEST, service) + _backend(backend, weight)
+
+
+def delete_backend(service: Service, backend: Backend) -> Command:
+    return _command(ipvs.IPVS_CMD_DEL_DEST, service) + _backend(backend, 0)
+
+
+def services() -> dict[Service, Listed]:
+    """All IPv4 services of the calling thread's namespace. Raises BalancerFailed.
+
+    Reads the kernel's listing: pyroute2 takes 8 s for 500 services of 10 backends instead of 0.1 s. They are
+    read in every container every few seconds, and changes wait meanwhile.
+    """
+    try:
+        lines = _LISTING.read_text().splitlines()
+    except OSError as error:
+        raise BalancerFailed(f"IPVS cannot be read: {error}") from error
+    found: dict[Service, Listed] = {}
+    current: Listed | None = None
+    for line in lines[3:]:
+        words = line.split()
+        if words[0] == "FWM":
+            current = found[int(words[1], 16)] = Listed(words[2])
+        elif words[0] in _PROTOCOLS and not words[1].startswith("["):
+            address, _, port = words[1].partition(":")
+            key = PortService(_PROTOCOLS[words[0]], IPv4Address(int(address, 16)), int(port, 16))
+            current = found[key] = Listed(words[2])
+        elif words[0] != "->":
+            current = None
+        elif current is not None:
+            address, _, port = words[1].partition(":")
+            backend = (IPv4Address(int(address, 16)), int(port, 16))
+            current.backends[backend] = (words[2], int(words[3]))
+    return found
+
+
+def changes_of(service: Service, before: Listed | None, after: Listed) -> list[Command]:
+    """The commands from one state of a service to another. Meanwhile it never lacks a backend."""
+    commands: list[Command] = []
+    if before is None:
+        before = Listed()
+        commands.append(add_service(service))
+    if before.scheduler != after.scheduler:
+        commands.append(reset_service(service))
+    for backend, (_, weight) in sorted(after.backends.items(), key=lambda item: -item[1][1]):
+        was = before.backends.get(backend)
+        if was is None:
+            commands.append(add_backend(service, backend, weight))
+        elif was != after.backends[backend]:
+            commands.append(set_backend(service, backend, weight))
+    gone = before.backends.keys() - after.backends.keys()
+    return commands + [delete_backend(service, backend) for backend in sorted(gone)]
+
+
+def idle_tcp_seconds() -> int:
+    """How long conntrack keeps an idle TCP connection."""
+    return int(_IDLE_TCP.read_text())
+
+
+def has_settings() -> bool:
+    """False if the namespace belongs to another user namespace than the host's, as with `userns-remap`."""
+    return _SETTINGS_PLACE.exists()
+
+
+class IpvsSocket:
+    """Works on the namespace of the thread that makes it; one thread at a time."""
+
+    def __init__(self) -> None:
+        """Raises FailedPrecondition if the kernel has no IPVS, OSError."""
+        self._kernel = RouteSocket(NETLINK_GENERIC)
+        try:
+            found = self._kernel.get(GENL_ID_CTRL, _GET_FAMILY)
+            if found is None:
+                raise FailedPrecondition("this kernel has no IPVS; load the module ip_vs")
+        except BaseException:
+            self._kernel.close()
+            raise
+        self._family = _family_id(found)
+
+    def __enter__(self) -> IpvsSocket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._kernel.close()
+
+    def run(self, commands: Iterable[Command]) -> None:
+        """Runs all commands in this order, also those after a failed one; then raises BalancerFailed."""
+        changes = [Change(self._family, 0, command, "a change of IPVS") for command in commands]
+        try:
+            refusals = self._kernel.apply(changes)
+        except OSError as error:
+            raise BalancerFailed(f"IPVS does not answer: {error}") from error
+        if refusals:
+            why = refusals[0].text
+            raise BalancerFailed(f"IPVS refused {len(refusals)} of {len(changes)} changes: {why}")
+
+    def write_settings(self) -> None:
+        """Makes IPVS work with conntrack, and keep idle connections as long. Raises BalancerFailed."""
+        try:
+            for name, value in _SETTINGS.items():
+                (_SETTINGS_PLACE / name).write_text(str(value))
+            self.set_tcp_timeout(idle_tcp_seconds())
+        except OSError as error:
+            raise BalancerFailed(f"IPVS cannot be set up: {error}") from error
+
+    def settings_stand(self) -> bool:
+        """Whether the settings are as `write_settings` writes them. Raises BalancerFailed."""
+        try:
+            set_so = all(
+                int((_SETTINGS_PLACE / name).read_text()) == value for name, value in _SETTINGS.items()
+            )
+            return set_so and self.tcp_timeout_seconds() == idle_tcp_seconds()
+        except OSError as error:
+            raise BalancerFailed(f"IPVS's settings cannot be read: {error}") from error
+
+    def tcp_timeout_seconds(self) -> int:
+        """How long an idle TCP connection is kept in this namespace. Raises OSError."""
+        found = self._kernel.get(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG))
+        return int(decode(_Timeouts, found).get_attr("IPVS_CMD_ATTR_TIMEOUT_TCP", 0)) if found else 0
+
+    def set_tcp_timeout(self, seconds: int) -> None:
+        self.run([_message(_Timeouts, ipvs.IPVS_CMD_SET_CONFIG, IPVS_CMD_ATTR_TIMEOUT_TCP=seconds)])
+
+    def port_traffic(self) -> dict[str, Traffic]:
+        """The traffic of services that are found by port, such as "8080/tcp", since each was made. Raises
+        BalancerFailed."""
+        found = {}
+        for service in self._counting():
+            if _MARK not in service:
+                protocol = _PROTOCOL_WORDS[number_of(service[_PROTOCOL])]
+                found[f"{int.from_bytes(service[_PORT])}/{protocol}"] = _traffic(service[_COUNTERS])
+        return found
+
+    def mark_traffic(self) -> dict[int, Traffic]:
+        """The traffic by firewall mark, without services that had no connections."""
+        return {
+            number_of(service[_MARK]): traffic
+            for service in self._counting()
+            if _MARK in service and (traffic := _traffic(service[_COUNTERS])).connections
+        }
+
+    def _counting(self) -> Iterator[Mapping[int, bytes]]:
+        """All services with their counters.
+
+        Reads them without pyroute2, which takes 1.4 s for 500 services instead of 0.02 s. Every container of
+        a node has all services of its networks, and changes wait meanwhile.
+        """
+        try:
+            answers = self._kernel.dump(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_SERVICE))
+        except OSError as error:
+            raise BalancerFailed(f"cannot read IPVS's counters: {error}") from error
+        return (attributes(attributes(answer, _HEADER_BYTES)[_SERVICE]) for answer in answers)
+
+
+def _message(message_class: type, command: int, **attrs: object) -> Command:
+    return encode(message_class, attrs, cmd=command, version=ipvs.GENL_VERSION)
+
+
+@lru_cache(_CACHED_MAX)
+def _command(command: int, service: Service) -> Command:
+    attrs: dict[str, object] = {"AF": socket.AF_INET}
+    if isinstance(service, PortService):
+        attrs |= {"PROTOCOL": service.protocol, "ADDR": str(service.address), "PORT": service.port}
+    else:
+        attrs["FWMARK"] = service
+    if command in (ipvs.IPVS_CMD_NEW_SERVICE, ipvs.IPVS_CMD_SET_SERVICE):
+        no_flags = {"flags": 0, "mask": 0xFFFFFFFF}
+        attrs |= {"SCHED_NAME": SCHEDULER, "FLAGS": no_flags, "TIMEOUT": 0, "NETMASK": "255.255.255.255"}
+    described = nested({f"IPVS_SVC_ATTR_{name}": value for name, value in attrs.items()})
+    return _message(ipvs.ipvsmsg, command, IPVS_CMD_ATTR_SERVICE=described)
+
+
+@lru_cache(_CACHED_MAX)
+def _backend(backend: Backend, weight: int) -> bytes:
+    """The attribute that follows a command's service. In parts, since only the address is new each time."""
+    address, port = backend
+    return encode_attribute(_DEST, encode_attribute(_DEST_ADDR, address.packed) + _settings(port, weight))
+
+
+@lru_cache
+def _settings(port: int, weight: int) -> bytes:
+    """The other attributes of a backend."""
+    attrs = {"ADDR_FAMILY": socket.AF_INET, "PORT": port, "WEIGHT": weight, "FWD_METHOD": _MASQUERADING}
+    attrs |= {"U_THRESH": 0, "L_THRESH": 0}
+    described = nested({f"IPVS_DEST_ATTR_{name}": value for name, value in attrs.items()})
+    return attributes(encode(ipvs.ipvsmsg, {"IPVS_CMD_ATTR_DEST": described}), _HEADER_BYTES)[_DEST]
+
+
+@lru_cache(1)
+def _family_id(description: bytes) -> int:
+    return int(decode(ctrlmsg, description).get_attr("CTRL_ATTR_FAMILY_ID"))
+
+
+@lru_cache
+def _traffic(counters: bytes) -> Traffic:
+    """Cached, since all services without traffic have the same counters."""
+    found = attributes(counters)
+    return Traffic(*(number_of(found[number]) for number in _COUNTED))

@@ -1,0 +1,53 @@
+"""How large packets the underlay carries, by its own routes. Blocking; changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cache, partial
+from ipaddress import IPv4Address
+from socket import AF_INET
+
+from pyroute2.netlink.rtnl import RTM_GETROUTE, rt_type
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
+
+from swarmlet.api.networks import overhead_bytes
+from swarmlet.network.netlink.fdb import list_addresses
+from swarmlet.network.netlink.links import Link, find_link
+from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
+from swarmlet.network.virtual_services import Address
+
+MTU_UNKNOWN = 1500
+
+
+def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Address, int | None]:
+    """The MTU of the route to each VTEP; None if there is none, or it ends here. Raises OSError."""
+    find = cache(partial(find_link, kernel))
+
+    def path_mtu(vtep: IPv4Address) -> int | None:
+        found = kernel.get(RTM_GETROUTE, encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32))
+        route = None if found is None else decode(rtmsg, found)
+        if route is None or route["type"] == rt_type["local"]:
+            return None
+        device = find(index=route.get_attr("RTA_OIF", 0))
+        limits = [route.get_nested("RTA_METRICS", "RTAX_MTU"), device.mtu if device else 0]
+        return min((limit for limit in limits if limit), default=None)
+
+    return {vtep: path_mtu(vtep) for vtep in vteps}
+
+
+def own_link(kernel: RouteSocket, address: Address) -> Link | None:
+    """The interface with this address; None if there is none. Raises OSError."""
+    indexes = (index for interface, index in list_addresses(kernel).items() if interface.ip == address)
+    return next((find_link(kernel, index=index) for index in indexes), None)
+
+
+def own_mtu(kernel: RouteSocket, address: Address) -> int | None:
+    """The MTU of `own_link`."""
+    device = own_link(kernel, address)
+    return device.mtu if device else None
+
+
+def inner_mtu(paths: Iterable[int | None], *, encrypted: bool = False) -> int:
+    """The containers' MTU, given the underlay's MTU on the path to each peer."""
+    overhead = overhead_bytes(encrypted=encrypted)
+    return min((path for path in paths if path), default=MTU_UNKNOWN) - overhead

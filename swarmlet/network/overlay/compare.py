@@ -1,0 +1,293 @@
+"""Compares one overlay as intended with the actual one. Pure: values in, repair steps out.
+
+Each step has a text for users and the change for the kernel, so that diagnosis and repair cannot differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import NamedTuple
+
+from swarmlet.network.netlink import fdb as entries
+from swarmlet.network.netlink import links
+from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry, address_text, mac_text
+from swarmlet.network.netlink.links import Link, VxlanSettings
+from swarmlet.network.netlink.rtnetlink import Call, Change
+from swarmlet.network.overlay_spec import Interface, OverlayPeer
+from swarmlet.network.virtual_services import Address
+
+BRIDGE, VXLAN = "br0", "vxlan0"
+PORT_PREFIX = "swl"
+
+# The devices do not limit packets, only the containers' interfaces do. If a path's MTU has shrunk since, the
+# kernel reports it (ICMP "fragmentation needed") instead of dropping packets silently.
+DEVICE_MTU = 65485
+
+
+class Step(NamedTuple):
+    kind: str
+    """As in Repairs.drift."""
+    text: str
+    """What is wrong, as shown to users."""
+    change: Change | Call
+    drift: bool
+    """Whether another program has changed it since the last sync."""
+    touched: str = ""
+    """The link that this makes or moves: entries that it lacks afterwards do not count as drift."""
+    on_host: bool = False
+    """The change is for the underlay's namespace."""
+
+
+class Entries(NamedTuple):
+    """What one overlay's tables should hold."""
+
+    forwarding: Mapping[bytes, bytes]
+    """MAC -> VTEP."""
+    neighbours: Mapping[bytes, bytes]
+    """Address -> MAC."""
+
+
+def entries_of(peers: Iterable[OverlayPeer]) -> Entries:
+    """If peers with the same MAC or address contradict each other, the smaller value wins on every node."""
+    forwarding: dict[bytes, bytes] = {}
+    neighbours: dict[bytes, bytes] = {}
+    for peer in peers:
+        mac, vtep, address = bytes.fromhex(peer.mac.replace(":", "")), peer.vtep.packed, peer.address.packed
+        forwarding[mac] = min(forwarding.get(mac, vtep), vtep)
+        neighbours[address] = min(neighbours.get(address, mac), mac)
+    return Entries(forwarding, neighbours)
+
+
+class Turn(NamedTuple):
+    """The entries that differ from one set of peers to the next, before and after."""
+
+    before: Entries
+    after: Entries
+
+    def applied_to(self, entries: Entries) -> Entries:
+        forwarding, neighbours = dict(entries.forwarding), dict(entries.neighbours)
+        for mac in self.before.forwarding.keys() - self.after.forwarding:
+            del forwarding[mac]
+        for address in self.before.neighbours.keys() - self.after.neighbours:
+            del neighbours[address]
+        forwarding.update(self.after.forwarding)
+        neighbours.update(self.after.neighbours)
+        return Entries(forwarding, neighbours)
+
+
+def turn_between(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> Turn:
+    """`entries` are those of `before`."""
+    differing = before ^ after
+    macs = {peer.mac for peer in differing}
+    addresses = _contested_addresses(differing, before, entries)
+    # Peers that stay may share a MAC or, by mistake, an address with those that come and go.
+    concerned = entries_of(
+        peer for peer in after if peer.mac in macs or (addresses and peer.address in addresses)
+    )
+    of = entries_of(differing)
+    return Turn(
+        Entries(
+            _restricted(entries.forwarding, of.forwarding), _restricted(entries.neighbours, of.neighbours)
+        ),
+        Entries(
+            _restricted(concerned.forwarding, of.forwarding), _restricted(concerned.neighbours, of.neighbours)
+        ),
+    )
+
+
+def _contested_addresses(
+    differing: Set[OverlayPeer], before: Set[OverlayPeer], entries: Entries
+) -> set[Address]:
+    """Addresses that remaining peers may have as well. Usually none, which saves the search for those."""
+    if len(entries.neighbours) != len(before):
+        return {peer.address for peer in differing}
+    free = {peer.address for peer in differing & before}
+    come = {peer.address for peer in differing} - free
+    return {address for address in come if address.packed in entries.neighbours}
+
+
+def _restricted(values: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    return {key: values[key] for key in keys if key in values}
+
+
+class Devices(NamedTuple):
+    """What the links of one overlay should be."""
+
+    vxlan: VxlanSettings
+    underlay: int
+    """The underlay's namespace, by its number in the overlay's."""
+    namespace_fd: int
+    """The overlay's."""
+    ports: Mapping[str, str]
+    """Name -> MAC, as text, of every attachment. Other ports are removed."""
+
+
+def device_steps(wanted: Devices, found: Mapping[str, Link]) -> list[Step]:
+    """The repairs, in the order in which they are to be made. Those that depend on a missing device follow
+    only once it exists."""
+    steps: list[Step] = []
+    bridge, vxlan = found.get(BRIDGE), found.get(VXLAN)
+    if bridge is not None and bridge.kind != "bridge":
+        steps.append(Step("bridge", f"{BRIDGE} is not a bridge", links.delete_link(bridge), True))
+        bridge = None
+    if bridge is None:
+        steps.append(Step("bridge", "the bridge is missing", links.make_bridge(BRIDGE), True, BRIDGE))
+    else:
+        if bridge.snooping:
+            off = links.set_snooping_off(bridge)
+            steps.append(Step("bridge", "the bridge has multicast snooping on", off, True))
+        if not bridge.up:
+            steps.append(Step("bridge", "the bridge is down", links.set_up(bridge), True))
+    wrong = "the VXLAN device is missing" if vxlan is None else _wrong_vxlan(wanted, vxlan)
+    if wrong:
+        if vxlan is not None:
+            steps.append(Step("vxlan", wrong, links.delete_link(vxlan), False))
+        made = links.make_vxlan(VXLAN, wanted.vxlan, DEVICE_MTU, wanted.namespace_fd)
+        steps.append(Step("vxlan", wrong, made, True, VXLAN, on_host=True))
+    elif vxlan is not None:
+        steps += _port_steps("vxlan", vxlan, bridge, flooding=True)
+    for name, mac in wanted.ports.items():
+        if name in found:
+            steps += _port_steps("port", found[name], bridge, flooding=False, of=mac)
+    for name in sorted(found.keys() - wanted.ports.keys()):
+        if name.startswith(PORT_PREFIX):
+            text = f"{name} is attached and belongs to no container"
+            steps.append(Step("port", text, links.delete_link(found[name]), False))
+    return steps
+
+
+def _wrong_vxlan(wanted: Devices, found: Link) -> str:
+    if found.vxlan is None:
+        return f"{VXLAN} is not a VXLAN device"
+    if found.vxlan != wanted.vxlan:
+        names = (n for n, a, b in zip(wanted.vxlan._fields, wanted.vxlan, found.vxlan, strict=True) if a != b)
+        return f"the VXLAN device has another {', '.join(names)}"
+    if found.other_namespace != wanted.underlay:
+        return "the VXLAN device sends its packets through another namespace"
+    return ""
+
+
+def _port_steps(
+    kind: str, port: Link, bridge: Link | None, *, flooding: bool, of: str = ""
+) -> Iterator[Step]:
+    name = f"the port of {of}" if of else "the VXLAN device"
+    if port.mtu != DEVICE_MTU:
+        yield Step(kind, f"{name} has MTU {port.mtu}", links.set_mtu(port, DEVICE_MTU), True)
+    if bridge is not None and port.master != bridge.index:
+        text = f"{name} is not in the bridge"
+        yield Step(kind, text, links.set_master(port, bridge.index), True, port.name)
+        yield Step(kind, text, links.set_port(port, flooding=flooding), False)
+    elif bridge is not None and (port.learning or port.flooding != flooding):
+        text = f"{name} learns addresses, or floods where it must not"
+        yield Step(kind, text, links.set_port(port, flooding=flooding), True)
+    if not port.up:
+        yield Step(kind, f"{name} is down", links.set_up(port), True)
+
+
+def forwarding_steps(
+    link: int, wanted: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+) -> list[Step]:
+    """Repairs the VXLAN device's own entries. `drift`: whether other programs made the differences."""
+    present: dict[bytes, list[Entry]] = {}
+    for entry in found:
+        if entry.link == link:
+            present.setdefault(entry.mac, []).append(entry)
+    steps: list[Step] = []
+    for mac, several in present.items():
+        if len(several) == 1 and several[0].address == wanted.get(mac) and _stays(several[0]):
+            continue
+        replaced = len(several) == 1 and mac in wanted and _stays(several[0])
+        for entry in several:
+            if replaced or (entry.address == wanted.get(mac) and _stays(entry)):
+                continue
+            text = f"unexpected FDB entry for {mac_text(mac)} to {address_text(entry.address)}"
+            # An entry that is written again below counts only there.
+            counts = drift and entry.address != wanted.get(mac)
+            steps.append(Step("fdb", text, entries.remove_entry(entry), counts))
+    for mac, vtep in wanted.items():
+        there = [entry.address for entry in present.get(mac, ()) if _stays(entry)]
+        if vtep in there:
+            continue
+        instead = f"; it goes to {address_text(there[0])}" if there else ""
+        text = f"no FDB entry for {mac_text(mac)} to {address_text(vtep)}{instead}"
+        steps.append(Step("fdb", text, entries.forward_to_vtep(link, mac, vtep), drift))
+    return steps
+
+
+def _stays(entry: Entry) -> bool:
+    return entry.exact and bool(entry.state & PERMANENT)
+
+
+def neighbour_steps(
+    link: int, wanted: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+) -> list[Step]:
+    """`drift`: as for `forwarding_steps`."""
+    present = {entry.address: entry for entry in found}
+    steps: list[Step] = []
+    for address, entry in present.items():
+        if address not in wanted:
+            text = f"unexpected neighbour {address_text(address)}"
+            steps.append(Step("neighbour", text, entries.remove_entry(entry), drift))
+    for address, mac in wanted.items():
+        there = present.get(address)
+        if there is not None and there.mac == mac and there.state == PERMANENT:
+            continue
+        instead = f"; it has {mac_text(there.mac)}" if there is not None and there.mac else ""
+        text = f"no neighbour {address_text(address)} with {mac_text(mac)}{instead}"
+        steps.append(Step("neighbour", text, entries.add_neighbour(link, address, mac), drift))
+    return steps
+
+
+def port_entry_steps(
+    ports: Mapping[int, bytes], ours: Sequence[Link], found: Iterable[Entry], new: Set[int]
+) -> list[Step]:
+    """The bridge's entries: each container's MAC is behind its own port, and no others exist. `ports`: index
+    -> MAC of the container. `new`: indexes of ports that were not there before."""
+    devices = {link.index for link in ours}
+    own = {link.mac for link in ours}
+    wanted = set(ports.items())
+    there: set[tuple[int, bytes]] = set()
+    steps: list[Step] = []
+    for entry in found:
+        leads = entry.state & NOARP and not entry.state & PERMANENT and entry.exact
+        if (entry.link, entry.mac) in wanted and leads:
+            there.add((entry.link, entry.mac))
+        elif entry.link in devices and not (entry.state & PERMANENT and entry.mac in own):
+            text = f"the bridge has an unexpected entry for {mac_text(entry.mac)}"
+            steps.append(Step("bridge_fdb", text, entries.remove_entry(entry), entry.link not in new))
+    for link, mac in sorted(wanted - there):
+        text = f"the bridge does not know that {mac_text(mac)} is behind its port"
+        steps.append(Step("bridge_fdb", text, entries.forward_to_port(link, mac), link not in new))
+    return steps
+
+
+def address_steps(
+    link: int, wanted: frozenset[Interface], found: Iterable[Interface], *, drift: bool
+) -> list[Step]:
+    """`drift`: as for `forwarding_steps`."""
+    present = frozenset(found)
+    extra = [
+        Step(
+            "address",
+            f"the bridge has the unexpected address {address}",
+            entries.remove_address(link, address),
+            drift,
+        )
+        for address in present - wanted
+    ]
+    missing = [
+        Step("address", f"the bridge lacks {address}", entries.add_address(link, address), drift)
+        for address in wanted - present
+    ]
+    return extra + missing
+
+
+def changes_of(link: int, turn: Turn) -> list[Change]:
+    """The changes from the last sync to this one, without reading the kernel."""
+    (forwarding, neighbours), (new_forwarding, new_neighbours) = turn
+    return [
+        *(entries.stop_forwarding(link, mac, forwarding[mac]) for mac in forwarding.keys() - new_forwarding),
+        *(entries.remove_neighbour(link, address) for address in neighbours.keys() - new_neighbours),
+        *(entries.forward_to_vtep(link, *entry) for entry in new_forwarding.items() - forwarding.items()),
+        *(entries.add_neighbour(link, *entry) for entry in new_neighbours.items() - neighbours.items()),
+    ]

@@ -1,0 +1,353 @@
+"""One network's namespace on this node: a bridge, a VXLAN device, and the containers' ports.
+
+Remembers what the last sync wrote, so that the next one writes only what has changed since. A full sync
+relies on nothing but what it reads from the kernel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from ipaddress import IPv4Address
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.api.errors import NotFound
+from swarmlet.network.netlink import fdb as entries
+from swarmlet.network.netlink import links
+from swarmlet.network.netlink.links import Link, VxlanSettings
+from swarmlet.network.netlink.namespaces import Namespace, hold, holds, is_sandbox, make, release
+from swarmlet.network.netlink.rtnetlink import Call, Change, Refusal, RouteSocket
+from swarmlet.network.overlay import compare
+from swarmlet.network.overlay.compare import BRIDGE, DEVICE_MTU, PORT_PREFIX, VXLAN, Entries, Step
+from swarmlet.network.overlay_spec import (
+    Difference,
+    OverlayFailed,
+    OverlaySpec,
+    OverlayUnsupported,
+    Repairs,
+)
+
+_ROUNDS_MAX = 4
+_BRIDGE_SETTINGS = Path("/proc/sys/net/bridge")
+_IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
+
+
+class Synced(NamedTuple):
+    """What one sync was told, and the entries that follow from it."""
+
+    spec: OverlaySpec
+    entries: Entries
+
+
+class LinkNamespace(Namespace):
+    """A namespace with a socket for its links, addresses and neighbours."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises NotFound, OSError."""
+        super().__init__(path)
+        self.fd = self.call(lambda: os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
+        self.kernel = self.call(RouteSocket)
+
+    def close(self) -> None:
+        super().close()
+        self.kernel.close()
+        os.close(self.fd)
+
+
+class OverlayNetwork(LinkNamespace):
+    """Its own methods block, and must run in the namespace's thread: see `run`.
+
+    All raise OverlayFailed.
+    """
+
+    def __init__(
+        self, owner: str, network_id: str, vxlan: VxlanSettings, path: Path, host: LinkNamespace
+    ) -> None:
+        """`path` holds the namespace, which is made if missing. Runs in any thread."""
+        self.vxlan = vxlan
+        self.spec: OverlaySpec
+        """The newest spec that the network was to match."""
+        self._owner = owner
+        self._id = network_id
+        self.lock = asyncio.Lock()
+        """For callers: while one holds it, the network is not removed."""
+        self._host = host
+        self._last: Synced | None = None
+        self._attached: set[str] = set()
+        with failing_as(network_id, "making its namespace"):
+            if not is_sandbox(path):
+                make(path)
+            super().__init__(path)
+
+    def sync(self, spec: OverlaySpec, *, verify: bool) -> Repairs:
+        """As Overlays.sync, for this network."""
+        last, self._last = self._last, None
+        with failing_as(spec.network_id, "reading what the kernel has"):
+            # Differences that remain after this were made by other programs.
+            requested = None if last is None else self._change(spec, last)
+            repairs, wanted = requested or (Repairs(), compare.entries_of(spec.peers))
+            if requested is None or verify:
+                repairs += self._mend(spec, wanted, is_first=last is None, drift=requested is not None)
+        self._last = Synced(spec, wanted)
+        return repairs
+
+    def stands_at(self, spec: OverlaySpec) -> bool:
+        """Whether the last sync was the same, and succeeded. Any thread."""
+        return self._last is not None and self._last.spec == spec
+
+    def differences(self, spec: OverlaySpec) -> list[Difference]:
+        """What a full sync would repair."""
+        with failing_as(spec.network_id, "reading what the kernel has"):
+            found = links.list_links(self.kernel)
+            devices = self._devices(spec)
+            wanted = compare.entries_of(spec.peers)
+            steps = compare.device_steps(devices, found)
+            if BRIDGE in found and VXLAN in found:
+                steps += self._entry_steps(found, devices, Synced(spec, wanted), set(), drift=False)
+            said = [(step.kind, step.text) for step in steps]
+            if not holds(self.path, self.fd):
+                said.append(("namespace", f"{self.path} does not hold the network's namespace"))
+            said += [("setting", f"{path} is not {value}") for path, value in _wrong_settings(spec)]
+            said += [("attachment", f"the interface of {mac} is gone") for mac in self._lost(devices, found)]
+        return [Difference(kind, text) for kind, text in dict.fromkeys(said)]
+
+    def attach(self, mac: str, mtu: int) -> str:
+        """As Overlays.attach."""
+        name = self._port_name(mac)
+        with failing_as(self._id, f"attaching {mac}"):
+            port = links.find_link(self.kernel, name=name)
+            if port is not None and not self._has_other_end(port):
+                self._do([links.delete_link(port)])
+                port = None
+            if port is None:
+                port = self._make_port(name, mac, mtu)
+            # Also for an existing pair: the call that made it may not have got this far.
+            settings: list[Change | Call] = [
+                # So that users recognize it in `ip link`.
+                links.set_alias(port, f"{mac} {IPv4Address(_packed(mac)[2:])}"),
+                links.set_port(port, flooding=False),
+                entries.forward_to_port(port.index, _packed(mac)),
+            ]
+            self._do(settings)
+            other = self._other_end(name)
+            if other is not None and other.mtu != mtu:
+                self._do_on_host([links.set_mtu(other, mtu)])
+        self._attached.add(mac)
+        return name
+
+    def detach(self, mac: str) -> None:
+        """As Overlays.detach."""
+        with failing_as(self._id, f"detaching {mac}"):
+            port = links.find_link(self.kernel, name=self._port_name(mac))
+            if port is not None:
+                self._do([links.delete_link(port)])
+        self._attached.discard(mac)
+
+    def silence(self) -> None:
+        """Stops packets to and from other nodes until the next full sync."""
+        with failing_as(self._id, "stopping its traffic"):
+            vxlan = links.find_link(self.kernel, name=VXLAN)
+            if vxlan is not None:
+                self._do([links.set_down(vxlan)])
+        self._last = None
+
+    def dismantle(self) -> None:
+        """Removes the devices and releases the namespace. Call `close` afterwards."""
+        with failing_as(self._id, "removing it"):
+            # Other processes may keep the namespace alive, but the VNI has to become free.
+            found = links.list_links(self.kernel)
+            ours = [name for name in found if name in (BRIDGE, VXLAN) or name.startswith(PORT_PREFIX)]
+            self._do([links.delete_link(found[name]) for name in ours])
+            release(self.path)
+
+    def _change(self, spec: OverlaySpec, last: Synced) -> tuple[Repairs, Entries] | None:
+        """Writes only what has changed since the last sync; None if a full sync is needed."""
+        vxlan = links.find_link(self.kernel, name=VXLAN)
+        if vxlan is None or spec.gateways != last.spec.gateways:
+            return None
+        turn = compare.turn_between(last.spec.peers, spec.peers, last.entries)
+        changes = compare.changes_of(vxlan.index, turn)
+        if self.kernel.apply(changes):
+            return None
+        return Repairs(changed=len(changes)), turn.applied_to(last.entries)
+
+    def _mend(self, spec: OverlaySpec, wanted: Entries, *, is_first: bool, drift: bool) -> Repairs:
+        """`drift`: whether other programs made the differences between the entries."""
+        mended: Counter[str] = Counter()
+        if not holds(self.path, self.fd):
+            hold(Path(f"/proc/self/fd/{self.fd}"), self.path)
+            mended["namespace"] += 1
+        for path, value in _wrong_settings(spec):
+            mended["setting"] += _write(path, value)
+        found, devices, done, touched = self._mend_devices(spec)
+        steps = self._entry_steps(found, devices, Synced(spec, wanted), touched, drift=drift)
+        self._do([step.change for step in steps])
+        done += steps
+        mended.update(step.kind for step in done if step.drift)
+        lost = frozenset((spec.network_id, mac) for mac in self._lost(devices, found))
+        if is_first:
+            return Repairs(changed=len(done) + mended["setting"], lost=lost)
+        return Repairs(sum(not step.drift for step in done), dict(mended), lost)
+
+    def _mend_devices(
+        self, spec: OverlaySpec
+    ) -> tuple[dict[str, Link], compare.Devices, list[Step], set[str]]:
+        """The resulting links, the intended ones, what was done, and which links are new."""
+        done: list[Step] = []
+        touched: set[str] = set()
+        for attempt in range(_ROUNDS_MAX):
+            found = links.list_links(self.kernel)
+            wanted = self._devices(spec)
+            steps = compare.device_steps(wanted, found)
+            if not steps:
+                return found, wanted, done, touched
+            for on_host, some in groupby(steps, key=lambda step: step.on_host):
+                (self._do_on_host if on_host else self._do)([step.change for step in some])
+            touched |= {step.touched for step in steps if step.touched}
+            # Each step may reveal the next: a new device has to be set up.
+            done += steps if attempt == 0 else [step._replace(drift=False) for step in steps]
+        raise OverlayFailed(
+            f"network {self._id}: {steps[0].text}, even after a repair;"
+            " does another program manage the links of this namespace?"
+        )
+
+    def _entry_steps(
+        self,
+        found: dict[str, Link],
+        devices: compare.Devices,
+        wanted: Synced,
+        touched: set[str],
+        *,
+        drift: bool,
+    ) -> list[Step]:
+        bridge, vxlan = found[BRIDGE], found[VXLAN]
+        own, of_bridge = entries.list_forwarding(self.kernel)
+        neighbours = entries.list_neighbours(self.kernel, vxlan.index)
+        addresses = entries.list_addresses(self.kernel, bridge.index)
+        ports = {found[name].index: _packed(mac) for name, mac in devices.ports.items() if name in found}
+        ours = [link for link in found.values() if link.name in (BRIDGE, VXLAN, *devices.ports)]
+        new = {link.index for link in ours if touched & {link.name, BRIDGE}}
+        # What a new device lacks was not removed by another program.
+        on_bridge, on_vxlan = drift and BRIDGE not in touched, drift and VXLAN not in touched
+        return [
+            *compare.address_steps(bridge.index, wanted.spec.gateways, addresses, drift=on_bridge),
+            *compare.port_entry_steps(ports, ours, of_bridge, new),
+            *compare.forwarding_steps(vxlan.index, wanted.entries.forwarding, own, drift=on_vxlan),
+            *compare.neighbour_steps(vxlan.index, wanted.entries.neighbours, neighbours, drift=on_vxlan),
+        ]
+
+    def _devices(self, spec: OverlaySpec) -> compare.Devices:
+        return compare.Devices(
+            self.vxlan,
+            # The underlay has a number here only once a VXLAN device leads there.
+            links.namespace_number(self.kernel, self._host.fd),
+            self.fd,
+            {self._port_name(mac): mac for mac in spec.attachments | self._attached},
+        )
+
+    def _lost(self, devices: compare.Devices, found: dict[str, Link]) -> list[str]:
+        return sorted(mac for name, mac in devices.ports.items() if name not in found)
+
+    def _make_port(self, name: str, mac: str, mtu: int) -> Link:
+        bridge = links.find_link(self.kernel, name=BRIDGE)
+        if bridge is None and self._last is not None:
+            self.sync(self._last.spec, verify=True)
+            bridge = links.find_link(self.kernel, name=BRIDGE)
+        if bridge is None:
+            raise OverlayFailed(f"network {self._id}: it has no bridge to attach {mac} to")
+        self._do([links.make_veth(name, DEVICE_MTU, name, _packed(mac), mtu, self._host.fd, bridge.index)])
+        port = links.find_link(self.kernel, name=name)
+        if port is None:
+            raise OverlayFailed(f"network {self._id}: the port of {mac} was removed again")
+        return port
+
+    def _has_other_end(self, port: Link) -> bool:
+        """Whether the container's end is still in the host's namespace."""
+        other = self._other_end(port.name)
+        return (
+            other is not None
+            and other.kind == "veth"
+            and (other.index, other.other) == (port.other, port.index)
+        )
+
+    def _port_name(self, mac: str) -> str:
+        """The name of both ends, unique because the host's namespace may have ports of several daemons."""
+        of = f"{self._owner} {self._id} {mac}"
+        return PORT_PREFIX + hashlib.sha256(of.encode()).hexdigest()[:12]
+
+    def _other_end(self, name: str) -> Link | None:
+        return self._host.call(lambda: links.find_link(self._host.kernel, name=name))
+
+    def _do(self, changes: Sequence[Change | Call]) -> None:
+        self._check(self.kernel.apply(changes))
+
+    def _do_on_host(self, changes: Sequence[Change | Call]) -> None:
+        self._check(self._host.call(lambda: self._host.kernel.apply(changes)))
+
+    def _check(self, refusals: Sequence[Refusal]) -> None:
+        if not refusals:
+            return
+        first = refusals[0]
+        where = f"network {self._id}"
+        if first.number == errno.EPERM:
+            raise OverlayUnsupported(f"{where}: {first.change.what} needs root (CAP_NET_ADMIN)")
+        if first.number == errno.EOPNOTSUPP and first.change.what.startswith("making"):
+            raise OverlayUnsupported(f"{where}: {first.change.what}: this kernel does not have it")
+        if first.number == errno.EEXIST and VXLAN in first.change.what:
+            raise OverlayFailed(
+                f"{where}: VNI {self.vxlan.vni} on UDP port {self.vxlan.port} is in use on this host;"
+                " find the other VXLAN device (`ip -d link`), or create the network again"
+            )
+        more = f" ({len(refusals) - 1} more)" if len(refusals) > 1 else ""
+        raise OverlayFailed(f"{where}: {first}{more}")
+
+
+@contextmanager
+def failing_as(network_id: str, what: str) -> Iterator[None]:
+    """Adds the network and the attempted action to the operating system's errors."""
+    if network_id:
+        what = f"network {network_id}: {what}"
+    try:
+        yield
+    except PermissionError as error:
+        raise OverlayUnsupported(f"{what}: it needs root (CAP_NET_ADMIN, CAP_SYS_ADMIN)") from error
+    except NotFound as error:
+        raise OverlayFailed(f"{what}: {error}") from error
+    except OSError as error:
+        raise OverlayFailed(f"{what}: {error.strerror or error}") from error
+
+
+def _packed(mac: str) -> bytes:
+    return bytes.fromhex(mac.replace(":", ""))
+
+
+def _wrong_settings(spec: OverlaySpec) -> Iterable[tuple[Path, str]]:
+    """Settings of the calling thread's namespace that the kernel has and that are not as intended."""
+    # Frames between containers must not go through firewall rules.
+    wanted = {_BRIDGE_SETTINGS / f"bridge-nf-call-{of}": "0" for of in ("iptables", "ip6tables", "arptables")}
+    without_ipv6 = "0" if any(gateway.version == 6 for gateway in spec.gateways) else "1"
+    wanted |= {_IPV6_SETTINGS / of / "disable_ipv6": without_ipv6 for of in ("all", "default")}
+    return [(path, value) for path, value in wanted.items() if _read(path) not in (None, value)]
+
+
+def _read(path: Path) -> str | None:
+    try:
+        return path.read_text().strip()
+    except FileNotFoundError:
+        return None
+
+
+def _write(path: Path, value: str) -> bool:
+    """False if the system's settings are read-only."""
+    try:
+        path.write_text(value)
+    except OSError:
+        return False
+    return True

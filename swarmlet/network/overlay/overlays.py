@@ -1,0 +1,367 @@
+"""The overlays of this node.
+
+Each cluster network has a network namespace, held by a bind mount so that it outlives the daemon, with a
+bridge and a VXLAN device whose packets leave through the daemon's own namespace. The endpoint table alone
+says where other nodes' containers are: nothing is learned, nothing is flooded to other nodes, and ARP is
+answered here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api.errors import NotFound
+from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT
+from swarmlet.network.netlink import links, namespaces, underlay
+from swarmlet.network.netlink.links import VxlanSettings
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.overlay.compare import BRIDGE, DEVICE_MTU, VXLAN
+from swarmlet.network.overlay.encryption import Encryption, Peering
+from swarmlet.network.overlay.network import LinkNamespace, OverlayNetwork, failing_as
+from swarmlet.network.overlay_spec import (
+    Difference,
+    EncryptionKeys,
+    KeyUse,
+    OverlayFailed,
+    OverlaySpec,
+    OverlayUnsupported,
+    Repairs,
+)
+
+# By default, all containers of the machine share 1,024 neighbour entries; beyond that, connections fail.
+# Docker's swarm mode sets the same limits.
+NEIGHBOURS_MAX = {"gc_thresh1": 8192, "gc_thresh2": 49152, "gc_thresh3": 65536}
+_NEIGHBOUR_SETTINGS = "/proc/sys/net/{}/neigh/default"
+
+log = structlog.get_logger(__name__)
+
+
+class Overlays:
+    """Every overlay of one daemon. All methods may be called concurrently from one event loop; those about
+    the same network wait for each other. Nothing blocks the loop."""
+
+    def __init__(
+        self,
+        owner: str,
+        *,
+        host: Path = Path("/proc/self/ns/net"),
+        directory: Path = Path("/run/netns"),
+    ) -> None:
+        """`owner`: tells this daemon from others on the machine (its node id), also after a restart. `host`:
+        the namespace of the underlay, which is also the engine's. `directory`: where the overlays' namespaces
+        are kept. Touches nothing yet."""
+        self._owner = owner
+        self._prefix = f"swl-{hashlib.sha256(owner.encode()).hexdigest()[:8]}-"
+        self._host_path = host
+        self._host: LinkNamespace | None = None
+        self._directory = directory
+        self._encryption = Encryption()
+        self._networks: dict[str, OverlayNetwork] = {}
+        self._underlay: IPv4Address | None = None
+        self._paths: dict[IPv4Address, int | None] = {}
+        self._all = asyncio.Lock()
+
+    async def sync(
+        self,
+        specs: Sequence[OverlaySpec],
+        *,
+        underlay: IPv4Address | None = None,
+        keys: EncryptionKeys | None = None,
+        verify: bool = True,
+    ) -> Repairs:
+        """Makes these the overlays of this node, and no others.
+
+        With `verify` it compares everything with what the kernel has, and repairs it: for the start and every
+        few seconds. Without, it touches only what differs from the last call: for changes.
+        `netlink.underlay`: this node's own address for VXLAN packets. Its interface bounds the MTU while
+        there are no peers; encrypted networks need it. `keys`: of encrypted networks; until they are known,
+        only what a predecessor set up works.
+
+        A network that fails does not hold up the others. When all have been tried, raises OverlayFailed,
+        which names the first; the next call completes what is missing. Raises OverlayUnsupported when the
+        kernel or the permissions do not suffice.
+        """
+        async with self._all:
+            host = await self._opened()
+            self._underlay = underlay
+            failures: list[OverlayFailed] = []
+            repairs = Repairs(changed=await self._remove_unwanted(specs, failures))
+            if verify:
+                self._paths = {}
+            encrypted = await self._encrypt(host, specs, keys, failures, verify=verify)
+            repairs += encrypted or Repairs()
+            for spec in specs:
+                if spec.encrypted and encrypted is None:
+                    continue
+                with _collecting(failures):
+                    network = await self._network(host, spec)
+                    network.spec = spec
+                    if verify or not network.stands_at(spec):
+                        async with network.lock:
+                            repairs += await network.run(partial(network.sync, spec, verify=verify))
+            if repairs.drift:
+                log.warning("repaired overlays that another program had changed", **repairs.drift)
+            if failures:
+                raise _summed_up(failures)
+            return repairs
+
+    async def attach(self, network_id: str, mac: str) -> str:
+        """Makes a veth pair with one end on the network's bridge. Returns the name of the other end, which is
+        in the host's namespace, with `mac` and the network's MTU, ready to be moved into the container. A
+        repeated call returns the same name; it replaces a pair whose other end has left the host's namespace.
+
+        Raises NotFound when no sync has made the network, OverlayFailed.
+        """
+        async with self._held(network_id) as network:
+            if network is None:
+                raise NotFound(f"network {network_id} is not on this node (yet); try again in a moment")
+            mtu = await self._mtu(network.spec)
+            return await network.run(partial(network.attach, mac, mtu))
+
+    async def detach(self, network_id: str, mac: str) -> None:
+        """Removes the pair, wherever its other end is. Nothing if there is none. Raises OverlayFailed."""
+        async with self._held(network_id) as network:
+            if network is not None:
+                await network.run(partial(network.detach, mac))
+
+    async def compare(self, specs: Sequence[OverlaySpec]) -> dict[str, list[Difference]]:
+        """Network id -> what a sync would repair. Repairs nothing."""
+        found: dict[str, list[Difference]] = {}
+        for spec in specs:
+            async with self._held(spec.network_id) as network:
+                if network is None or network.vxlan.vni != spec.vni:
+                    missing = Difference("namespace", "the network has not been made on this node")
+                    found[spec.network_id] = [missing]
+                else:
+                    found[spec.network_id] = await network.run(partial(network.differences, spec))
+                    if spec.encrypted:
+                        host = await self._opened()
+                        found[spec.network_id] += await host.run(self._encryption.differences)
+        return found
+
+    def key_use(self) -> KeyUse:
+        """What the leader needs to know of this node's keys for encrypted networks."""
+        return self._encryption.use
+
+    def namespace_name(self, vni: int) -> str:
+        """As `ip netns` shows it, whether the network exists or not."""
+        return f"{self._prefix}{vni}"
+
+    async def close(self) -> None:
+        """Ends the threads after the calls under way. The overlays stay, unless `sync(())` comes before."""
+        async with self._all:
+            networks = list(self._networks.values())
+            self._networks.clear()
+            for network in networks:
+                async with network.lock:
+                    await asyncio.to_thread(network.close)
+            if self._host is not None:
+                await asyncio.to_thread(self._host.close)
+                self._host = None
+
+    @asynccontextmanager
+    async def _held(self, network_id: str) -> AsyncIterator[OverlayNetwork | None]:
+        """The network, which is not removed in the meantime; None if there is none."""
+        network = self._networks.get(network_id)
+        if network is None:
+            yield None
+            return
+        async with network.lock:
+            yield network if self._networks.get(network_id) is network else None
+
+    async def _opened(self) -> LinkNamespace:
+        if self._host is None:
+            with failing_as("", "entering the host's namespace"):
+                self._host = await asyncio.to_thread(LinkNamespace, self._host_path)
+                await self._host.run(_make_room_for_neighbours)
+        return self._host
+
+    async def _encrypt(
+        self,
+        host: LinkNamespace,
+        specs: Sequence[OverlaySpec],
+        keys: EncryptionKeys | None,
+        failures: list[OverlayFailed],
+        *,
+        verify: bool,
+    ) -> Repairs | None:
+        """Sets up encryption before there are encrypted networks, and removes it after the last is gone.
+
+        Returns None if that fails: then there must not be any encrypted network.
+        """
+        encryption, own = self._encryption, self._underlay
+        encrypted = [spec for spec in specs if spec.encrypted]
+        try:
+            if not encrypted:
+                is_over = not any(network.vxlan.local for network in self._networks.values())
+                return Repairs(changed=await host.run(encryption.remove) if is_over and not failures else 0)
+            if own is None:
+                raise OverlayFailed("encrypted networks need the node's own address on the underlay")
+            repairs = Repairs()
+            if verify or not encryption.is_required:
+                repairs = await host.run(encryption.require)
+        except OverlayFailed as error:
+            failures.append(error)
+            await self._silence(failures)
+            return None
+        with _collecting(failures):
+            others = frozenset(peer.vtep for spec in encrypted for peer in spec.peers)
+            repairs += await host.run(partial(encryption.sync, Peering(own, others, keys), verify=verify))
+        return repairs
+
+    async def _silence(self, failures: list[OverlayFailed]) -> None:
+        for network in self._networks.values():
+            if network.vxlan.local:
+                with _collecting(failures):
+                    async with network.lock:
+                        await network.run(network.silence)
+
+    async def _network(self, host: LinkNamespace, spec: OverlaySpec) -> OverlayNetwork:
+        network = self._networks.get(spec.network_id)
+        if network is None:
+            name = self.namespace_name(spec.vni)
+            holders = [of for of, each in self._networks.items() if each.vxlan.vni == spec.vni]
+            if holders:
+                raise OverlayFailed(
+                    f"network {spec.network_id}: network {holders[0]} has VNI {spec.vni}; remove one of them"
+                )
+            path, vxlan = self._directory / name, self._vxlan(spec)
+            network = await asyncio.to_thread(OverlayNetwork, self._owner, spec.network_id, vxlan, path, host)
+            self._networks[spec.network_id] = network
+        return network
+
+    def _vxlan(self, spec: OverlaySpec) -> VxlanSettings:
+        if not spec.encrypted:
+            return VxlanSettings(spec.vni, spec.port, proxy=True)
+        # The keys are for packets between the nodes' own addresses, not for the host's other addresses.
+        local = b"" if self._underlay is None else self._underlay.packed
+        return VxlanSettings(spec.vni, ENCRYPTED_DATA_PATH_PORT, proxy=True, local=local)
+
+    async def _remove_unwanted(self, specs: Iterable[OverlaySpec], failures: list[OverlayFailed]) -> int:
+        """Returns how many were removed."""
+        wanted = {spec.network_id: spec for spec in specs}
+        gone = 0
+        for network_id, network in list(self._networks.items()):
+            spec = wanted.get(network_id)
+            if spec is None or network.vxlan != self._vxlan(spec):
+                with _collecting(failures):
+                    async with network.lock:
+                        await network.run(network.dismantle)
+                        del self._networks[network_id]
+                        await asyncio.to_thread(network.close)
+                    gone += 1
+        held = {self.namespace_name(each.vxlan.vni) for each in self._networks.values()}
+        held |= {self.namespace_name(spec.vni) for spec in wanted.values()}
+        for path in await asyncio.to_thread(self._left_over, held):
+            with _collecting(failures):
+                await self._remove_left_over(path)
+                gone += 1
+        return gone
+
+    async def _remove_left_over(self, path: Path) -> None:
+        """Removes a namespace that this daemon made before its last start."""
+        assert self._host is not None
+        if not await asyncio.to_thread(namespaces.is_sandbox, path):
+            with failing_as(path.name, "removing what is left of it"):
+                await asyncio.to_thread(namespaces.release, path)
+            return
+        vxlan = VxlanSettings(0, VXLAN_PORT, proxy=True)
+        network = await asyncio.to_thread(OverlayNetwork, self._owner, path.name, vxlan, path, self._host)
+        try:
+            await network.run(network.dismantle)
+        finally:
+            await asyncio.to_thread(network.close)
+
+    def _left_over(self, held: set[str]) -> list[Path]:
+        """The namespaces that this daemon made and no longer needs. Similar names may be other programs'."""
+        found = self._directory.glob(f"{self._prefix}*")
+        ours = (path for path in found if path.name.removeprefix(self._prefix).isdecimal())
+        return sorted(path for path in ours if path.name not in held)
+
+    async def _mtu(self, spec: OverlaySpec) -> int:
+        """The MTU of the containers' interfaces."""
+        if spec.mtu:
+            return spec.mtu
+        vteps = {peer.vtep for peer in spec.peers}
+        own, host, paths = self._underlay, await self._opened(), self._paths
+
+        def ask() -> None:
+            paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
+            if own is not None and own not in paths:
+                paths[own] = underlay.own_mtu(host.kernel, own)
+
+        with failing_as(spec.network_id, "finding out the MTU of the underlay"):
+            await host.run(ask)
+        limits = (paths[of] for of in (*vteps, *([own] if own is not None else [])))
+        return underlay.inner_mtu(limits, encrypted=spec.encrypted)
+
+
+@contextmanager
+def _collecting(failures: list[OverlayFailed]) -> Iterator[None]:
+    """Collects a failure instead of raising it, so that it does not hold up the rest."""
+    try:
+        yield
+    except OverlayFailed as error:
+        failures.append(error)
+
+
+def _make_room_for_neighbours() -> None:
+    """Raises the machine's limits if they are lower. They exist only in the initial network namespace."""
+    for family in ("ipv4", "ipv6"):
+        for name, least in reversed(NEIGHBOURS_MAX.items()):
+            path = Path(_NEIGHBOUR_SETTINGS.format(family)) / name
+            try:
+                if int(path.read_text()) < least:
+                    path.write_text(str(least))
+                    log.info("raised a limit of the kernel", setting=str(path), value=least)
+            except FileNotFoundError:
+                return
+            except OSError as error:
+                log.warning("cannot raise a limit of the kernel", setting=str(path), error=str(error))
+
+
+async def can_overlay() -> str:
+    """Why overlays cannot be made here, "" if they can. Tries each device in a temporary namespace."""
+    try:
+        await asyncio.to_thread(namespaces.scratch, _try_devices)
+    except PermissionError:
+        return "overlay networks need root (CAP_NET_ADMIN, CAP_SYS_ADMIN)"
+    except OSError as error:
+        return f"no overlay networks: {error.strerror or error}"
+    except OverlayUnsupported as error:
+        return str(error)
+    return ""
+
+
+def _try_devices() -> None:
+    """Raises OverlayUnsupported for the first that the kernel does not have."""
+    with Path("/proc/thread-self/ns/net").open() as own, RouteSocket() as kernel:
+        vxlan = VxlanSettings(1, VXLAN_PORT, proxy=True)
+        tries = {
+            "bridge": links.make_bridge(BRIDGE),
+            "vxlan": links.make_vxlan(VXLAN, vxlan, DEVICE_MTU, own.fileno()),
+            "veth": links.make_veth("veth0", DEVICE_MTU, "veth1", b"\x02\0\0\0\0\1", 1450, own.fileno(), 0),
+        }
+        for module, change in tries.items():
+            for refusal in kernel.apply([change]):
+                if refusal.number == errno.EPERM:
+                    raise PermissionError(refusal.number, refusal.text)
+                raise OverlayUnsupported(
+                    f"no overlay networks: {refusal}; is the kernel's module {module} there and loaded?"
+                )
+
+
+def _summed_up(failures: Sequence[OverlayFailed]) -> OverlayFailed:
+    first = failures[0]
+    if len(failures) == 1:
+        return first
+    return type(first)(f"{first} (and {len(failures) - 1} more networks failed)")

@@ -1,0 +1,1 @@
+"""The network driver plugin through which the Docker Engine attaches containers to overlay networks."""

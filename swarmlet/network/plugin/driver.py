@@ -1,0 +1,214 @@
+"""The cluster's network driver for the node's engine: containers get their ends on overlay networks.
+
+`plugin.server` translates the engine's calls into those of `OverlayDriver`. Containers that do not belong to
+a task are called guests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Interface, IPv6Interface
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api import networks
+from swarmlet.api.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.network.overlay.overlays import Overlays
+from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.reconciler import Reconciler
+from swarmlet.network.sandboxes import Sandboxes
+from swarmlet.network.table import EndpointTable
+
+TABLE_SECONDS_MAX = 15.0
+"""How long a container that is plugged in waits until the node is told of its network."""
+KNOWN_SECONDS_MAX = 3.0
+"""How long a container that no task made waits until the managers know of it."""
+UNPLACED_SECONDS_MAX = 120.0
+"""How long the engine may take between announcing a container and plugging it in or forgetting it."""
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(eq=False)
+class OverlayDriver:
+    """One event loop. Raises SwarmletError or OSError.
+
+    Every call may be repeated: the engine does so when it got no answer.
+    """
+
+    _attachments: Attachments
+    _overlays: Overlays
+    _sandboxes: Sandboxes
+    _reconciler: Reconciler
+    _guests_changed: Callable[[], None]
+    _unplaced_since: dict[str, float] = field(default_factory=dict)
+
+    async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
+        """`options`: those that the network was created with."""
+        network_id = options.get(networks.ENGINE_NETWORK_OPTION)
+        if not network_id:
+            raise InvalidArgument(
+                'create networks of this driver with "swarmlet network create", not with the engine'
+            )
+        await self._attachments.add_network(engine_network, network_id)
+
+    async def network_removed(self, engine_network: str) -> None:
+        await self._attachments.remove_network(engine_network)
+        self._guests_changed()
+
+    async def attach(
+        self,
+        engine_network: str,
+        endpoint: str,
+        address: IPv4Interface,
+        options: Mapping[str, str],
+        address6: IPv6Interface | None = None,
+    ) -> str:
+        """Notes that a container is to have these addresses on a network. Returns its MAC address."""
+        network_id = self._attachments.network_of(engine_network)
+        if network_id is None:
+            raise NotFound(f"no cluster network is known for the engine's network {engine_network}")
+        table = self._reconciler.table
+        network = table.networks.get(network_id) if table is not None else None
+        if self._reconciler.without_encryption and network is not None and networks.is_encrypted(network):
+            raise FailedPrecondition(self._reconciler.without_encryption)
+        is_guest = not options.get(networks.ENGINE_TASK_OPTION)
+        if is_guest:
+            await self._until_synced(network_id)
+            _admit(self._reconciler.table, network_id, address, address6)
+        # An engine that was killed assigns an address again without ever having released it.
+        for other in self._attachments.all():
+            if other.endpoint != endpoint and (other.network_id, other.ip) == (network_id, address.ip):
+                await self.detach(other.endpoint)
+        asks = options.get(networks.NAMES_ONLY_OPTION) != "true"
+        own6 = str(address6 or "")
+        service_id = options.get(networks.ENGINE_SERVICE_OPTION, "")
+        await self._attachments.put(
+            Joined(endpoint, network_id, str(address), "", asks, is_guest, own6, service_id)
+        )
+        if is_guest:
+            self._guests_changed()
+        return mac_of(address.ip)
+
+    async def join(self, endpoint: str, sandbox: Path) -> str:
+        """Returns the name of an interface that the engine moves into the container's namespace."""
+        joined = self._attachments.get(endpoint)
+        if joined is None:
+            raise NotFound(f"endpoint {endpoint} was not created")
+        await self._until_synced(joined.network_id)
+        if joined.is_guest:
+            # Its packets and names lead nowhere until the other nodes know of it, and this node of them.
+            # Without a manager, it reaches the containers that this node knows.
+            await self._reconciler.until(lambda: self._reconciler.is_known(joined), KNOWN_SECONDS_MAX)
+        # A container that was disconnected while there was no daemon is connected again at another address.
+        place = joined.network_id, str(sandbox)
+        for other in self._attachments.all():
+            if other.endpoint != endpoint and (other.network_id, other.sandbox) == place:
+                await self.detach(other.endpoint)
+        interface = await self._overlays.attach(joined.network_id, mac_of(joined.ip))
+        if self._attachments.get(endpoint) is None:
+            # Another container may have its address by now, and with it the port.
+            if joined.ip not in self._attachments.addresses().get(joined.network_id, ()):
+                await self._overlays.detach(joined.network_id, mac_of(joined.ip))
+            raise NotFound(f"endpoint {endpoint} was removed while it waited for its network")
+        # In this order: with a sandbox that `_sandboxes` does not expect yet, it would count as gone.
+        placed = replace(joined, sandbox=str(sandbox))
+        self._sandboxes.enter(placed)
+        await self._attachments.put(placed)
+        return interface
+
+    async def leave(self, endpoint: str) -> None:
+        joined = self._attachments.get(endpoint)
+        if joined is None or not joined.sandbox:
+            return
+        try:
+            await self._attachments.put(replace(joined, sandbox=""))
+        finally:
+            # Also if the disk is full: this process's open sockets would keep the namespace alive.
+            await self._sandboxes.exit(joined)
+
+    async def detach(self, endpoint: str) -> None:
+        """Frees the address. Unknown endpoints are no error."""
+        joined = self._attachments.get(endpoint)
+        if joined is None:
+            return
+        await self._overlays.detach(joined.network_id, mac_of(joined.ip))
+        # A call of `join` may have given it a sandbox meanwhile.
+        await self._sandboxes.exit(self._attachments.get(endpoint) or joined)
+        await self._attachments.remove([endpoint])
+        if joined.is_guest:
+            self._guests_changed()
+
+    async def forget_gone(self) -> None:
+        """Detaches the containers whose end the engine could not report."""
+        now = asyncio.get_running_loop().time()
+        unplaced = {joined.endpoint for joined in self._attachments.all() if not joined.sandbox}
+        self._unplaced_since = {e: self._unplaced_since.get(e, now) for e in unplaced}
+        for joined in [joined for joined in self._attachments.all() if self._is_gone(joined, now)]:
+            log.info(
+                "detaching a container that no longer exists",
+                endpoint=joined.endpoint,
+                address=joined.address,
+            )
+            with suppress(SwarmletError):
+                await self.detach(joined.endpoint)
+
+    def _is_gone(self, joined: Joined, now: float) -> bool:
+        if joined.sandbox:
+            return self._sandboxes.is_gone(joined.sandbox)
+        return now - self._unplaced_since[joined.endpoint] > UNPLACED_SECONDS_MAX
+
+    async def _until_synced(self, network_id: str) -> None:
+        if not await self._reconciler.until(
+            lambda: network_id in self._reconciler.networks, TABLE_SECONDS_MAX
+        ):
+            raise Unavailable(f"no manager has told this node of network {network_id} yet; try again")
+
+
+def _admit(
+    table: EndpointTable | None,
+    network_id: str,
+    address: IPv4Interface,
+    address6: IPv6Interface | None,
+) -> None:
+    """A guest gets its address from its engine, out of the node's share of the network, which the managers
+    have set aside. Any other address is refused, so that no two containers in the cluster have the same.
+
+    Raises NotFound when the managers do not know the network (any more), PermissionDenied, in Docker's
+    words, when it takes no guests, and FailedPrecondition for an address that the guest cannot have."""
+    network = table.networks.get(network_id) if table is not None else None
+    if network is None:
+        raise NotFound(f"network {network_id} not found")
+    name = network.spec.name
+    if not networks.takes_guests(network):
+        raise PermissionDenied(
+            f"Could not attach to network {name}: rpc error: code = PermissionDenied "
+            f"desc = network {name} not manually attachable"
+        )
+    if not network.share.ip_range:
+        raise FailedPrecondition(
+            f"no available IPv4 addresses on network {name} for standalone containers on this node: "
+            "its subnet has no room for this node's share"
+        )
+    if str(address) not in networks.addresses_of(network.share):
+        raise FailedPrecondition(
+            f"address {address.ip} on network {name} is not in this node's share: "
+            f'choose one from {network.share.ip_range} with "--ip"'
+        )
+    if address6 is not None and str(address6) not in networks.ipv6_addresses_of(network.share, network):
+        raise FailedPrecondition(
+            f"address {address6.ip} on network {name} is not in this node's share: "
+            f'choose one from {networks.ipv6_ranges(network.share, network)} with "--ip6"'
+        )

@@ -1,0 +1,212 @@
+"""The engine's network driver, served by the daemon in the engine's plugin directory.
+
+Translates Docker's plugin protocol (libnetwork's remote drivers) into calls of an `OverlayDriver`. The engine
+is the only intended client; anything else gets an error and does no harm. This is not an IPAM driver: an
+engine that boots before the daemon would wait half a minute for one.
+
+Nothing here may ask the engine anything: it holds its locks while it waits for an answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import ipaddress
+import json
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+from aiohttp import web
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
+from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.plugin.driver import OverlayDriver
+from swarmlet.transport.http import HttpServer, Response
+
+DIRECTORY = Path("/run/docker/plugins")
+_CONTENT_TYPE = "application/vnd.docker.plugins.v1.2+json"
+_GENERIC_OPTIONS = "com.docker.network.generic"
+_CONSTANT_ANSWERS: Mapping[str, Mapping[str, Any]] = {
+    "Plugin.Activate": {"Implements": ["NetworkDriver"]},
+    "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
+    "NetworkDriver.EndpointOperInfo": {"Value": {}},
+}
+_REQUEST_BYTES_MAX = 1 << 20
+_CONNECTION_SECONDS = 30.0
+"""After this time the engine gives up, and undoes what it had begun."""
+_CALL_SECONDS_MAX = 25.0
+
+_CLOSE_SECONDS_MAX = 0.5
+
+Json = Mapping[str, Any]
+T = TypeVar("T", ipaddress.IPv4Interface, ipaddress.IPv6Interface)
+
+log = structlog.get_logger(__name__)
+
+
+class DockerPlugin:
+    """`start`, then `close`. One event loop."""
+
+    def __init__(self, host: OverlayDriver, *, name: str, directory: Path = DIRECTORY) -> None:
+        """`name`: how the engine's networks refer to the driver."""
+        self._host = host
+        self._path = directory / f"{name}.sock"
+        self._lock_path = directory / f"{name}.lock"
+        self._lock = -1
+        self._http = HttpServer(
+            self._serve, timeout_seconds=_CONNECTION_SECONDS, body_bytes_max=_REQUEST_BYTES_MAX
+        )
+        self._server: asyncio.Server | None = None
+        self._inode = 0
+        self._calls: dict[str, Callable[[Json], Awaitable[Json | None]]] = {
+            "NetworkDriver.CreateNetwork": self._create_network,
+            "NetworkDriver.DeleteNetwork": lambda asked: host.network_removed(_text(asked, "NetworkID")),
+            "NetworkDriver.CreateEndpoint": self._create_endpoint,
+            "NetworkDriver.DeleteEndpoint": lambda asked: host.detach(_text(asked, "EndpointID")),
+            "NetworkDriver.Join": self._join,
+            "NetworkDriver.Leave": lambda asked: host.leave(_text(asked, "EndpointID")),
+        }
+
+    async def start(self) -> None:
+        """Raises FailedPrecondition when another daemon serves this engine, or it cannot be served."""
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            await self.close()
+            raise FailedPrecondition(
+                f"another swarmlet daemon serves the networks of this engine ({self._lock_path} is locked)"
+            ) from None
+        except OSError as error:
+            raise FailedPrecondition(
+                f"cannot serve the engine's plugins in {self._path.parent}: {error.strerror}"
+            ) from error
+        await self._listen()
+
+    async def stay_reachable(self) -> None:
+        """Makes the socket again if it was removed."""
+        try:
+            is_ours = self._path.stat().st_ino == self._inode
+        except OSError:
+            is_ours = False
+        if not is_ours:
+            log.warning("the plugin's socket was removed; making it again", path=str(self._path))
+            await self._stop_listening()
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            await self._listen()
+
+    async def close(self) -> None:
+        """May be called repeatedly, or without `start`. The engine's calls fail until the next start."""
+        await self._stop_listening()
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+
+    async def _listen(self) -> None:
+        self._path.unlink(missing_ok=True)
+        try:
+            loop = asyncio.get_running_loop()
+            self._server = await loop.create_unix_server(self._http.protocol, self._path)
+            self._path.chmod(0o600)
+        except OSError as error:
+            raise FailedPrecondition(f"cannot listen on {self._path}: {error.strerror}") from error
+        self._inode = self._path.stat().st_ino
+
+    async def _stop_listening(self) -> None:
+        server, self._server = self._server, None
+        if server is not None:
+            server.close()
+            await self._http.stop(grace_seconds=_CLOSE_SECONDS_MAX)
+
+    async def _serve(self, request: web.BaseRequest, body: bytes) -> Response:
+        call = request.path.removeprefix("/")
+        try:
+            answer = await self._answer(call, body)
+        except SwarmletError as error:
+            answer = {"Err": error.message}
+        except OSError as error:
+            log.warning("a call from the engine failed", call=call, error=str(error))
+            answer = {"Err": f"swarmlet: {error}"}
+        except Exception as error:
+            log.exception("a call from the engine failed", call=call)
+            answer = {"Err": f"swarmlet: {error!r}"}
+        return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(answer).encode()
+
+    async def _answer(self, call: str, body: bytes) -> Json:
+        handle = self._calls.get(call)
+        if handle is None:
+            # Discovery, external connectivity, releases: there is nothing to do.
+            return _CONSTANT_ANSWERS.get(call, {})
+        if not body:
+            # The engine repeats a call without its body if the connection broke.
+            raise InvalidArgument(f"{call} has no arguments; try again")
+        try:
+            arguments = json.loads(body)
+        except ValueError:
+            raise InvalidArgument(f"the arguments of {call} are not JSON") from None
+        if not isinstance(arguments, dict):
+            raise InvalidArgument(f"the arguments of {call} are not a JSON object")
+        try:
+            async with asyncio.timeout(_CALL_SECONDS_MAX):
+                return await handle(arguments) or {}
+        except TimeoutError:
+            raise Unavailable(f"{call} took longer than {_CALL_SECONDS_MAX:.0f} s; try again") from None
+
+    # ---- the network driver
+
+    async def _create_network(self, arguments: Json) -> None:
+        generic = _mapping(arguments, "Options").get(_GENERIC_OPTIONS)
+        await self._host.network_created(_text(arguments, "NetworkID"), _texts(generic))
+
+    async def _create_endpoint(self, arguments: Json) -> Json:
+        interface = _mapping(arguments, "Interface")
+        address = _address(interface.get("Address"), ipaddress.IPv4Interface)
+        text6 = interface.get("AddressIPv6")
+        address6 = _address(text6, ipaddress.IPv6Interface) if text6 else None
+        chosen = interface.get("MacAddress")
+        if chosen and chosen != mac_of(address.ip):
+            # It would be cut off: other containers send to the MAC address that follows from the IP address.
+            raise InvalidArgument(
+                f"a container at {address.ip} has the hardware address {mac_of(address.ip)} on a cluster "
+                f'network, not {chosen}: leave out "--mac-address"'
+            )
+        network, endpoint = _text(arguments, "NetworkID"), _text(arguments, "EndpointID")
+        options = _texts(arguments.get("Options"))
+        mac = await self._host.attach(network, endpoint, address, options, address6)
+        # A value that the engine has set must not be returned to it.
+        return {"Interface": {} if chosen else {"MacAddress": mac}}
+
+    async def _join(self, arguments: Json) -> Json:
+        sandbox = Path(_text(arguments, "SandboxKey"))
+        interface = await self._host.join(_text(arguments, "EndpointID"), sandbox)
+        # Without a gateway: the engine adds its own bridge for everything outside of the cluster.
+        return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}}
+
+
+def _text(arguments: Json, name: str) -> str:
+    value = arguments.get(name)
+    if not isinstance(value, str) or not value:
+        raise InvalidArgument(f"{name} is missing")
+    return value
+
+
+def _mapping(arguments: Json, name: str) -> Json:
+    value = arguments.get(name)
+    return value if isinstance(value, dict) else {}
+
+
+def _texts(value: object) -> dict[str, str]:
+    if not isinstance(value, dict):
+        return {}
+    return {key: each for key, each in value.items() if isinstance(each, str)}
+
+
+def _address(value: object, kind: type[T]) -> T:
+    try:
+        return kind(str(value))
+    except ValueError:
+        raise InvalidArgument(f"{value!r} is not an address with a prefix length") from None

@@ -1,0 +1,1 @@
+"""The userspace proxy: published TCP and UDP ports, where the kernel does not forward them."""

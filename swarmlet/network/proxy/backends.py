@@ -1,0 +1,159 @@
+"""Which published port leads to which tasks, and the connections that they hold.
+
+`BackendPool` chooses round robin among the active ones. There are no health checks: the endpoint table says
+which backends exist. One that does not answer a connection is tried last for a moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.pb import PortProtocol
+from swarmlet.api.port_targets import routed_ports, with_targets
+
+ANYWHERE = "0.0.0.0"
+PENALTY_SECONDS = 3.0
+"""How long a backend that refused a connection is tried last."""
+DRAIN_SECONDS = 1.5
+"""How long the open connections of a task may take to end before the node confirms that it left."""
+
+
+class Backend(NamedTuple):
+    """Where one task answers one port."""
+
+    task_id: str
+    host: str
+    port: int
+
+
+class PublishedPort(NamedTuple):
+    protocol: PortProtocol.ValueType
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.number}/{word_of(pb.PortProtocol, self.protocol)}"
+
+
+@dataclass(frozen=True)
+class Route:
+    """The backends of one published port."""
+
+    active: tuple[Backend, ...] = ()
+    """Backends that take new connections."""
+    draining: frozenset[Backend] = frozenset()
+    """Backends that only serve the connections that they hold."""
+    host_address: str = ""
+    """The only host address that it is published on; empty: all."""
+
+
+def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
+    """A route for each ingress port of the service, including those without backends at the moment."""
+    tasks = [
+        (endpoint, target_of, {(a.protocol, a.target_port): a for a in reversed(endpoint.addresses)})
+        for endpoint, target_of in with_targets(service)
+    ]
+    routes = {}
+    for published in routed_ports(service.ports):
+        backends: dict[int, list[Backend]] = defaultdict(list)
+        for endpoint, target_of, addresses in tasks:
+            address = addresses.get((published.protocol, target_of(published) or 0))
+            if address is not None:
+                backends[endpoint.state].append(Backend(endpoint.task_id, address.address, address.port))
+        routes[PublishedPort(published.protocol, published.published_port)] = Route(
+            tuple(backends[pb.ENDPOINT_STATE_ACTIVE]),
+            frozenset(backends[pb.ENDPOINT_STATE_DRAINING]),
+            "" if published.host_ip == ANYWHERE else published.host_ip,
+        )
+    return routes
+
+
+class Held(Protocol):
+    """A connection that goes, or is about to go, to a backend."""
+
+    def backend_gone(self) -> None:
+        """The backend is not even draining any more: its task has ended or its node is down."""
+
+
+class BackendPool:
+    def __init__(self) -> None:
+        self._route = Route()
+        self._turn = 0
+        self._penalised_until: dict[Backend, float] = {}
+        self._held: dict[Backend, set[Held]] = {}
+        self._drain_deadlines: dict[Backend, float] = {}
+        self._changed = asyncio.Event()
+
+    @property
+    def active(self) -> Sequence[Backend]:
+        """Backends that take new connections."""
+        return self._route.active
+
+    def update(self, route: Route) -> None:
+        self._route = route
+        active = set(route.active)
+        self._penalised_until = {b: at for b, at in self._penalised_until.items() if b in active}
+        deadline = asyncio.get_running_loop().time() + DRAIN_SECONDS
+        for backend in list(self._held):
+            if backend in active:
+                self._drain_deadlines.pop(backend, None)
+                continue
+            self._drain_deadlines.setdefault(backend, deadline)
+            if backend not in route.draining:
+                for held in list(self._held.get(backend, ())):
+                    held.backend_gone()
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    def retire(self) -> None:
+        """The port is no longer published: takes no new connections, and lets open ones end by themselves."""
+        self.update(Route(draining=self._route.draining.union(self._route.active)))
+
+    def acquire(self, held: Held, tried: Collection[Backend]) -> Backend | None:
+        """The next backend for a connection, which counts as held from now on; None when all were tried."""
+        count = len(self._route.active)
+        now = asyncio.get_running_loop().time()
+        last_resort = None
+        for offset in range(count):
+            backend = self._route.active[(self._turn + offset) % count]
+            if backend in tried:
+                continue
+            if self._penalised_until.get(backend, 0.0) > now:
+                last_resort = last_resort or backend
+                continue
+            self._turn = (self._turn + offset + 1) % count
+            return self._hold(held, backend)
+        return None if last_resort is None else self._hold(held, last_resort)
+
+    def release(self, held: Held, backend: Backend) -> None:
+        holders = self._held.get(backend)
+        if holders is None:
+            return
+        holders.discard(held)
+        if not holders:
+            del self._held[backend]
+            self._drain_deadlines.pop(backend, None)
+
+    def penalise(self, backend: Backend) -> None:
+        self._penalised_until[backend] = asyncio.get_running_loop().time() + PENALTY_SECONDS
+
+    def is_active(self, backend: Backend) -> bool:
+        return backend in self._route.active
+
+    def is_draining(self) -> bool:
+        """Whether a backend that left still holds connections, and has time left to end them."""
+        now = asyncio.get_running_loop().time()
+        return any(deadline > now for deadline in self._drain_deadlines.values())
+
+    async def changed(self) -> None:
+        """Returns after the next update."""
+        await self._changed.wait()
+
+    def _hold(self, held: Held, backend: Backend) -> Backend:
+        self._held.setdefault(backend, set()).add(held)
+        return backend

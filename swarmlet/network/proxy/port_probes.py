@@ -1,0 +1,142 @@
+"""Probes published ports as a client on the node would use them.
+
+A TCP port answers if it accepts a connection, which is closed at once. A UDP port is sent an empty datagram,
+and counts as answering unless it is refused. An SCTP port always does, and is not probed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.port_targets import routed_ports
+from swarmlet.network.proxy.backends import ANYWHERE
+from swarmlet.network.proxy.udp import datagram_socket
+
+PORTS_MAX = 500
+"""In one report."""
+_AT_ONCE_MAX = 50
+_CONNECT_SECONDS_MAX = 2.0
+_REFUSAL_SECONDS_MAX = 0.3
+"""How long to wait for the refusal of a datagram."""
+ASKED_MAX = 8
+"""How many of a port's tasks are probed."""
+NOBODY = "no task serves it"
+
+Ask = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
+"""Probes the port, and fills in the result."""
+
+
+async def probe_ports(services: Iterable[pb.ServiceEndpoints], service_id: str, ask: Ask) -> pb.NetworkReport:
+    """A report of these services' ports; with `service_id`, only of that service's."""
+    ports = ((service.service_id, port) for service in services for port in routed_ports(service.ports))
+    return await _probe(ports, service_id, ask)
+
+
+async def _probe(ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, ask: Ask) -> pb.NetworkReport:
+    probes = [pb.PortProbe(service_id=of, port=port) for of, port in ports if service_id in ("", of)]
+    left_out = len(probes[PORTS_MAX:])
+    del probes[PORTS_MAX:]
+    turns = asyncio.Semaphore(_AT_ONCE_MAX)
+
+    async def ask_one(probe: pb.PortProbe) -> None:
+        async with turns:
+            await ask(probe.port, probe)
+
+    await asyncio.gather(*map(ask_one, probes))
+    return pb.NetworkReport(asked_ports=True, ports=probes, ports_left_out=left_out)
+
+
+async def probe_host_ports(
+    ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, address: str
+) -> Sequence[pb.PortProbe]:
+    """Probes the ports that tasks on this node publish in host mode. `ports`: each with its service's id.
+
+    `address`: the node's own, for ports that are published on all addresses.
+    """
+
+    anywhere = from_here(address)
+
+    async def ask(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        host = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
+        refused = await refusals(port.protocol, [(host, port.published_port)])
+        probe.answered = not refused
+        if refused:
+            note_refusal(probe, refused[0])
+
+    return (await _probe(ports, service_id, ask)).ports
+
+
+def needs_another_look(report: pb.NetworkReport) -> bool:
+    return any(not (probe.answered or probe.is_elsewhere) for probe in report.ports)
+
+
+def put_right(before: pb.NetworkReport, after: pb.NetworkReport) -> pb.NetworkReport:
+    """Merges two reports, from before and after the node's own rules were repaired.
+
+    As long as the rules are wrong, a refusal by the rules looks like a refusal by a task.
+    """
+    found = pb.NetworkReport()
+    found.CopyFrom(after)
+    refused = {(p.service_id, str(p.port)): p for p in before.ports if not (p.answered or p.is_elsewhere)}
+    for probe in found.ports:
+        earlier = refused.get((probe.service_id, str(probe.port)))
+        if earlier is not None and probe.answered:
+            probe.answered = False
+            probe.error = f"{earlier.error}, until the node repaired its rules just now"
+    return found
+
+
+async def refusals(protocol: pb.PortProtocol.ValueType, at: Iterable[tuple[str, int]]) -> list[OSError]:
+    """The errors of the addresses that do not answer. Probes all at once."""
+    found = await asyncio.gather(*(_refusal(protocol, host, port) for host, port in at))
+    return [error for error in found if error is not None]
+
+
+def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
+    probe.error = error.strerror or str(error)
+    probe.refused_by_tasks = isinstance(error, ConnectionRefusedError)
+
+
+async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) -> OSError | None:
+    try:
+        if protocol == pb.PORT_PROTOCOL_TCP:
+            async with asyncio.timeout(_CONNECT_SECONDS_MAX):
+                _, writer = await asyncio.open_connection(host, port)
+            writer.close()
+        elif protocol == pb.PORT_PROTOCOL_UDP:
+            await _send_nothing(host, port)
+    except TimeoutError:
+        return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_SECONDS_MAX:.0f} s")
+    except OSError as error:
+        return error
+    return None
+
+
+def is_here(address: str) -> bool:
+    """Whether it is one of this host's addresses."""
+    with datagram_socket(address) as sock:
+        try:
+            sock.bind((address, 0))
+        except OSError:
+            return False
+    return True
+
+
+def from_here(address: str) -> str:
+    """Where this host reaches itself. `address`: where others reach it, which may be its router's."""
+    return address if is_here(address) else "127.0.0.1"
+
+
+async def _send_nothing(host: str, port: int) -> None:
+    loop = asyncio.get_running_loop()
+    with datagram_socket(host) as sock:
+        await loop.sock_connect(sock, (host, port))
+        sock.send(b"")
+        try:
+            async with asyncio.timeout(_REFUSAL_SECONDS_MAX):
+                await loop.sock_recv(sock, 1)
+        except TimeoutError:
+            return

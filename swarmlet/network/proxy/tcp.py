@@ -1,0 +1,321 @@
+"""One proxied TCP connection: a client, a backend, and the bytes between them.
+
+Uses asyncio's protocols, not streams, so that a chunk is passed on in the callback that brought it. Both
+directions are bounded: if one side reads slowly, nothing more is read from the other. Half-closed connections
+stay half-closed. asyncio sets TCP_NODELAY on every TCP transport.
+
+A node that loses power takes with it the requests that it had accepted and not yet answered. If such a
+request changes nothing, asking another task turns a failure into a short delay. Only the first bytes of a
+connection are checked, and only for the one form of request that may certainly be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from contextlib import suppress
+from typing import cast
+
+import structlog
+
+from swarmlet.network.proxy.backends import Backend, BackendPool
+
+CONNECT_SECONDS = 1.0
+"""For one attempt. A backend whose node is gone does not answer at all."""
+WAIT_SECONDS = 5.0
+"""How long a client waits while no backend answers: the gap in a rolling update."""
+RETRY_SECONDS = 0.1
+REPLAYS_MAX = 2
+REPLAY_BYTES_MAX = 16 * 1024
+_IDEMPOTENT = (b"GET ", b"HEAD ", b"OPTIONS ")
+_END_OF_HEAD = b"\r\n\r\n"
+BUFFER_BYTES_MAX = 64 * 1024
+SILENT_SECONDS = 15
+"""After this, a silent client or backend gets keepalive probes at the same interval, by default nine."""
+
+log = structlog.get_logger(__name__)
+
+
+class ClientConnection(asyncio.Protocol):
+    """One client's connection. Finds a backend, and lives as long as the client."""
+
+    def __init__(
+        self, pool: BackendPool, *, wait_seconds: float = WAIT_SECONDS, replays: int = REPLAYS_MAX
+    ) -> None:
+        self._pool = pool
+        self._wait_seconds = wait_seconds
+        self._replays_left = replays
+        self._client: asyncio.Transport
+        self._connecting: asyncio.Task[None]
+        self._backend: Backend | None = None
+        self._upstream: _UpstreamConnection | None = None
+        # Client bytes that were not sent to any backend yet.
+        self._waiting = bytearray()
+        # What was sent to a backend that has not answered; None once it cannot be sent again.
+        self._unanswered: bytearray | None = bytearray()
+        self._client_eof = False
+
+    # ---- the client's side
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._client = cast(asyncio.Transport, transport)
+        _set_up(self._client)
+        self._connect(set())
+
+    def data_received(self, data: bytes) -> None:
+        if self._upstream is not None:
+            self._send(self._upstream, data)
+            return
+        self._waiting += data
+        if len(self._waiting) >= BUFFER_BYTES_MAX:
+            self.pause_client()
+
+    def eof_received(self) -> bool:
+        self._client_eof = True
+        if self._upstream is not None:
+            self._upstream.write_eof()
+        return True
+
+    def pause_writing(self) -> None:
+        if self._upstream is not None:
+            self._upstream.pause()
+
+    def resume_writing(self) -> None:
+        if self._upstream is not None:
+            self._upstream.resume()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connecting.cancel()
+        self._drop_backend(abort=exc is not None)
+
+    # ---- the backend's side
+
+    def upstream_data(self, data: bytes) -> None:
+        self._unanswered = None
+        self._client.write(data)
+
+    def upstream_eof(self) -> bool:
+        """Whether the connection to the backend stays open for the client's bytes."""
+        if self._replay(None) or self._client_eof:
+            return False
+        self._client.write_eof()
+        self._unanswered = None
+        return True
+
+    def upstream_lost(self, exc: Exception | None) -> None:
+        if not self._replay(exc):
+            self._drop_backend()
+            if exc is not None:
+                _end_with_reset(self._client)
+            self._client.close()
+
+    def backend_gone(self) -> None:
+        """The backend's task has ended or its node is down: another one may be asked for a missing answer."""
+        if self._upstream is not None:
+            self._replay(ConnectionAbortedError())
+
+    def pause_client(self) -> None:
+        # Not after the end: resuming would read the end again.
+        if not self._client_eof:
+            self._client.pause_reading()
+
+    def resume_client(self) -> None:
+        if not self._client_eof:
+            self._client.resume_reading()
+
+    # ---- finding a backend
+
+    def _connect(self, tried: set[Backend]) -> None:
+        self._connecting = asyncio.get_running_loop().create_task(self._find_backend(tried))
+
+    async def _find_backend(self, tried: set[Backend]) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._wait_seconds
+        while True:
+            self._backend = self._pool.acquire(self, tried)
+            if self._backend is not None:
+                tried.add(self._backend)
+                if await self._try(self._backend):
+                    return
+                self._drop_backend()
+            elif loop.time() >= deadline:
+                _end_with_reset(self._client)
+                self._client.close()
+                return
+            else:
+                tried.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(min(deadline, loop.time() + RETRY_SECONDS)):
+                        await self._pool.changed()
+
+    async def _try(self, backend: Backend) -> bool:
+        """Connects to the backend; returns whether it serves the client from now on."""
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                _, upstream = await loop.create_connection(_UpstreamConnection, backend.host, backend.port)
+        except OSError:  # a TimeoutError is one
+            self._pool.penalise(backend)
+            return False
+        if not self._pool.is_active(backend):
+            # It left the table while the connection was made, and nothing was sent to it yet.
+            upstream.drop(abort=False)
+            return False
+        self._upstream = upstream
+        upstream.owner = self
+        if self._waiting:
+            self._send(upstream, bytes(self._waiting))
+            self._waiting.clear()
+        if self._client_eof:
+            upstream.write_eof()
+        elif not upstream.is_full:
+            self._client.resume_reading()
+        upstream.resume()
+        return True
+
+    def _send(self, upstream: _UpstreamConnection, data: bytes) -> None:
+        if self._unanswered is not None:
+            self._unanswered += data
+            if len(self._unanswered) > REPLAY_BYTES_MAX:
+                self._unanswered = None
+        upstream.write(data)
+
+    def _replay(self, exc: Exception | None) -> bool:
+        """Starts over with another backend if the client cannot notice; returns whether it did."""
+        failed = self._backend
+        if failed is None or self._unanswered is None or not self._replays_left:
+            return False
+        if self._unanswered:
+            allowed = is_replayable(self._unanswered)
+        else:
+            # The backend got no data, and may have closed the connection on purpose. It was cut off only if
+            # there was a reset, or the backend has left.
+            allowed = exc is not None or not self._pool.is_active(failed)
+        if not allowed:
+            return False
+        self._replays_left -= 1
+        self._pool.penalise(failed)
+        self._waiting[:0] = self._unanswered
+        self._unanswered = bytearray()
+        self._drop_backend(abort=True)
+        log.debug("asking another backend", task=failed.task_id)
+        self._connect({failed})
+        return True
+
+    def _drop_backend(self, *, abort: bool = False) -> None:
+        upstream, self._upstream = self._upstream, None
+        if upstream is not None:
+            upstream.drop(abort=abort)
+        backend, self._backend = self._backend, None
+        if backend is not None:
+            self._pool.release(self, backend)
+
+
+class _UpstreamConnection(asyncio.Protocol):
+    """The connection to the backend. The client connection, once it owns it, makes every decision."""
+
+    def __init__(self) -> None:
+        self.owner: ClientConnection | None = None
+        self.is_full = False
+        self._transport: asyncio.Transport
+        self._eof = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        _set_up(self._transport)
+        # Nothing is read until the connection has an owner.
+        self._transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        if self.owner is not None:
+            self.owner.upstream_data(data)
+
+    def eof_received(self) -> bool:
+        self._eof = True
+        return self.owner is not None and self.owner.upstream_eof()
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+        if self.owner is not None:
+            self.owner.pause_client()
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        if self.owner is not None:
+            self.owner.resume_client()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        owner, self.owner = self.owner, None
+        if owner is not None:
+            # It is no failure if the backend refuses more data after the end of its answer.
+            owner.upstream_lost(None if self._eof else exc)
+
+    def write(self, data: bytes) -> None:
+        self._transport.write(data)
+
+    def write_eof(self) -> None:
+        if self._eof:
+            self._transport.close()
+        elif not self._transport.is_closing():
+            self._transport.write_eof()
+
+    def pause(self) -> None:
+        if not self._eof:
+            self._transport.pause_reading()
+
+    def resume(self) -> None:
+        if not self._eof:
+            self._transport.resume_reading()
+
+    def drop(self, *, abort: bool) -> None:
+        """Ends the connection without telling the owner."""
+        self.owner = None
+        if abort:
+            _end_with_reset(self._transport)
+            self._transport.abort()
+        else:
+            self._transport.close()
+
+
+def _set_up(transport: asyncio.Transport) -> None:
+    transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
+    # This host answers keepalive probes of both ends, so neither notices that the other is gone.
+    connection = transport.get_extra_info("socket")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+
+
+def _end_with_reset(transport: asyncio.Transport) -> None:
+    """Makes `close` send a reset, so that the other end does not take what it has received for complete."""
+    connection = transport.get_extra_info("socket")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def is_replayable(sent: bytes | bytearray) -> bool:
+    """Whether `sent` is exactly one complete HTTP/1 request without a body that changes nothing.
+
+    The methods are those that RFC 9110 calls safe, except TRACE.
+    """
+    if len(sent) > REPLAY_BYTES_MAX or not sent.startswith(_IDEMPOTENT):
+        return False
+    if sent.find(_END_OF_HEAD) != len(sent) - len(_END_OF_HEAD):
+        return False
+    lines = bytes(sent).split(b"\r\n")
+    if any(b"\n" in line or b"\r" in line for line in lines):
+        # Some servers take either for the end of a line, and then see other headers than we do.
+        return False
+    if not lines[0].rpartition(b" ")[2].startswith(b"HTTP/1."):
+        return False
+    return not any(_announces_body(line) for line in lines[1:])
+
+
+def _announces_body(line: bytes) -> bool:
+    name, _, value = line.partition(b":")
+    match name.strip().lower():
+        case b"transfer-encoding":
+            return True
+        case b"content-length":
+            return value.strip() != b"0"
+    return False

@@ -1,0 +1,187 @@
+"""Published UDP ports: a client address keeps its backend for as long as its flow lasts.
+
+If a backend refuses datagrams before it has answered any, the next one gets them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import structlog
+
+from swarmlet.network.proxy.backends import Backend, BackendPool
+
+IDLE_SECONDS = 30.0
+CLIENTS_MAX = 4096
+REFUSAL_SECONDS = 1.0
+"""How long a refusal takes at most."""
+_REMEMBERED_MAX = 16
+_DATAGRAM_BYTES_MAX = 65535
+_IP_PKTINFO = 8
+"""From linux/in.h."""
+
+Address = tuple[Any, ...]
+
+log = structlog.get_logger(__name__)
+
+
+class _Client(NamedTuple):
+    address: Address
+    asked: tuple[int, int, bytes]
+    """This host's address that it expects answers from, as a control message for `sendmsg`."""
+
+
+class UdpForwarder:
+    """The listening side of one published port.
+
+    Serves CLIENTS_MAX clients at once: the one that was silent for longest makes room for a new one. A client
+    that asks from a new port each time, as for DNS, counts as many.
+    """
+
+    def __init__(self, pool: BackendPool, host: str, port: int) -> None:
+        """Begins to listen. Raises OSError."""
+        self.pool = pool
+        self._flows: OrderedDict[_Client, _Flow] = OrderedDict()
+        """By client; the one that was silent for longest is the first."""
+        self._socket = datagram_socket(host)
+        try:
+            if self._socket.family == socket.AF_INET6:
+                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+            else:
+                self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            self._socket.bind((host, port))
+        except OSError:
+            self._socket.close()
+            raise
+        self.port: int = self._socket.getsockname()[1]
+        asyncio.get_running_loop().add_reader(self._socket, self._receive)
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._socket)
+        self._socket.close()
+        for flow in list(self._flows.values()):
+            flow.close()
+
+    def forward(self, data: bytes, client: _Client, tried: Sequence[Backend] = ()) -> None:
+        """Sends a datagram to the client's backend; if it has none, to one that is not among `tried`."""
+        flow = self._flows.get(client)
+        if flow is not None and not self.pool.is_active(flow.backend):
+            flow.close()
+            flow = None
+        if flow is None:
+            try:
+                flow = _Flow(self, client, tried)
+            except OSError as error:
+                # UDP clients have to cope with lost datagrams anyway.
+                log.debug("no backend for a datagram", error=str(error))
+                return
+            if len(self._flows) >= CLIENTS_MAX:
+                next(iter(self._flows.values())).close()
+            self._flows[client] = flow
+        self._flows.move_to_end(client)
+        flow.send(data)
+
+    def answer(self, data: bytes, client: _Client) -> None:
+        self._flows.move_to_end(client)
+        try:
+            self._socket.sendmsg([data], [client.asked], 0, client.address)
+        except OSError as error:
+            log.debug("datagram not delivered to client", error=str(error))
+
+    def forget(self, client: _Client) -> None:
+        del self._flows[client]
+
+    def _receive(self) -> None:
+        try:
+            data, [(level, kind, info)], _, address = self._socket.recvmsg(_DATAGRAM_BYTES_MAX, 64)
+        except OSError:
+            return
+        # Without the interface's index, since answers may have to take another one.
+        info = info[:16] + bytes(4) if level == socket.IPPROTO_IPV6 else bytes(4) + info[4:]
+        self.forward(data, _Client(address, (level, kind, info)))
+
+
+class _Flow:
+    """One client and its backend."""
+
+    def __init__(self, forwarder: UdpForwarder, client: _Client, tried: Sequence[Backend]) -> None:
+        """Raises OSError if there is no backend."""
+        self._forwarder = forwarder
+        self._client = client
+        self._unanswered: deque[tuple[float, bytes]] | None = deque(maxlen=_REMEMBERED_MAX)
+        """The last datagrams, and when each came; None once there was an answer."""
+        backend = forwarder.pool.acquire(self, tried)
+        if backend is None:
+            raise ConnectionRefusedError("no task serves the port")
+        self.backend = backend
+        self._tried = (*tried, backend)
+        self._loop = asyncio.get_running_loop()
+        try:
+            self._socket = datagram_socket(backend.host)
+        except OSError:
+            forwarder.pool.release(self, backend)
+            raise
+        with suppress(OSError):
+            # Without a route to the backend, sending fails as with a refusal.
+            self._socket.connect((backend.host, backend.port))
+        self._loop.add_reader(self._socket, self._receive)
+        self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
+
+    def send(self, data: bytes) -> None:
+        self._touch()
+        if self._unanswered is not None:
+            self._unanswered.append((self._loop.time(), data))
+        try:
+            self._socket.send(data)
+        except BlockingIOError:
+            log.debug("datagram not delivered to a task: too many wait", task=self.backend.task_id)
+        except OSError:
+            self._refused()
+
+    def close(self) -> None:
+        self._idle.cancel()
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+        self._forwarder.pool.release(self, self.backend)
+        self._forwarder.forget(self._client)
+
+    backend_gone = close
+
+    def _receive(self) -> None:
+        try:
+            data = self._socket.recv(_DATAGRAM_BYTES_MAX)
+        except BlockingIOError:
+            return
+        except OSError:
+            self._refused()
+            return
+        self._touch()
+        self._unanswered = None
+        self._forwarder.answer(data, self._client)
+
+    def _refused(self) -> None:
+        """Usually by an ICMP error from the backend's host: nothing listens there."""
+        self._forwarder.pool.penalise(self.backend)
+        self.close()
+        if self._unanswered:
+            # A client that needs no answers may have been served for hours: only the newest are missing.
+            since = self._unanswered[-1][0] - REFUSAL_SECONDS
+            for at, data in self._unanswered:
+                if at >= since:
+                    self._forwarder.forward(data, self._client, self._tried)
+
+    def _touch(self) -> None:
+        self._idle.cancel()
+        self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
+
+
+def datagram_socket(host: str) -> socket.socket:
+    """A non-blocking UDP socket of the host address's family."""
+    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    made.setblocking(False)
+    return made

@@ -1,0 +1,101 @@
+"""Gives containers a new interface if the one that they had on a network was deleted.
+
+Name, MAC and addresses are those that the engine had given to the old one, so the engine finds it when the
+container ends. Established connections go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from ipaddress import IPv4Interface, IPv6Interface
+from itertools import count
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api.errors import NotFound
+from swarmlet.network.attachments import Joined
+from swarmlet.network.ingress.routing_mesh import Attach
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
+from swarmlet.network.overlay_spec import Interface, mac_of
+
+_WHAT = "to give a container its interface again"
+_OWN_NAMESPACE = Path("/proc/self/ns/net")
+_IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
+_NO_DUPLICATE_DETECTION = 2
+"""For IPv6 addresses (linux/if_addr.h); it means nothing for others."""
+
+log = structlog.get_logger(__name__)
+
+
+async def plug_in_again(
+    attach: Attach, lost: Iterable[tuple[str, str]], joined: Iterable[Joined], *, host: Path = _OWN_NAMESPACE
+) -> int:
+    """`lost`: as `Repairs.lost`. `host`: the namespace where `attach` leaves interfaces. Returns how many
+    were restored.
+
+    Leaves out containers that the engine has not plugged in yet, or not any more. Raises SwarmletError or
+    OSError for the first that is refused.
+    """
+    by_place = {(each.network_id, mac_of(each.ip)): each for each in joined if each.sandbox}
+    restored = 0
+    for place in lost:
+        found = by_place.get(place)
+        if found is None or not is_sandbox(Path(found.sandbox)):
+            continue
+        interface = await attach(*place)
+        with suppress(NotFound):
+            # The container may have ended meanwhile.
+            own: list[Interface] = [IPv4Interface(found.address)]
+            if found.address6:
+                own.append(IPv6Interface(found.address6))
+            await asyncio.to_thread(_plug_in, host, Path(found.sandbox), interface, own)
+            log.warning("restored a container's interface", address=found.address)
+            restored += 1
+    return restored
+
+
+def _plug_in(host: Path, sandbox: Path, interface: str, addresses: Sequence[Interface]) -> None:
+    """Blocking."""
+    with closing(Namespace(sandbox)) as inside, closing(Namespace(host)) as outside, sandbox.open() as file:
+        name = inside.call(_free_name)
+        outside.call(lambda: _move(interface, file.fileno(), name))
+        inside.call(lambda: _set_up(name, addresses))
+
+
+def _move(interface: str, namespace: int, name: str) -> None:
+    with netlink(_WHAT) as kernel:
+        (index,) = kernel.link_lookup(ifname=interface)
+        kernel.link("set", index=index, net_ns_fd=namespace, ifname=name)
+
+
+def _free_name() -> str:
+    """The first free name: the engine numbers them like that."""
+    with netlink(_WHAT) as kernel:
+        taken = {link.get_attr("IFLA_IFNAME") for link in kernel.get_links()}
+    return next(name for number in count() if (name := f"eth{number}") not in taken)
+
+
+def _set_up(name: str, addresses: Sequence[Interface]) -> None:
+    with netlink(_WHAT) as kernel:
+        (index,) = kernel.link_lookup(ifname=name)
+        try:
+            for address in addresses:
+                if address.version == 6:
+                    # The engine turns IPv6 off for all interfaces but those with such an address.
+                    (_IPV6_SETTINGS / name / "disable_ipv6").write_text("0")
+                kernel.addr(
+                    "add",
+                    index=index,
+                    address=str(address.ip),
+                    prefixlen=address.network.prefixlen,
+                    flags=_NO_DUPLICATE_DETECTION,
+                )
+            kernel.link("set", index=index, state="up")
+        except BaseException:
+            # The next sync would take a half-configured interface for a whole one.
+            kernel.link("del", index=index)
+            raise

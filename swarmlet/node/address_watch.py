@@ -1,0 +1,98 @@
+"""Notices when the host loses the address that this node advertises, for example with a new DHCP lease.
+
+A worker whose address nobody has named follows it. Any other node says that it is not ready, since nothing
+would reach its tasks. An address that was never on the host, such as a router's, is left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import structlog
+
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.node.advertise import at_its_address, listen_address
+from swarmlet.node.config import DaemonConfig
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.node.swarm import SwarmNode
+from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
+
+CHECK_SECONDS = 1.0
+CONNECT_SECONDS = 2.0
+GONE_SECONDS = 5.0
+"""How long the address may be missing, as while an interface is configured again."""
+
+log = structlog.get_logger(__name__)
+
+
+def save_if_moved(state: StateDir, before: Membership, now: Membership) -> Membership:
+    """Returns `now`. The node's agent and manager report a new address to the other nodes."""
+    if now != before:
+        log.warning("this node has a new address", before=before.advertise_addr, now=now.advertise_addr)
+        state.save_membership(now)
+    return now
+
+
+async def watch_address(
+    current: Callable[[], SwarmNode | None],
+    config: DaemonConfig,
+    move: Callable[[SwarmNode, str], Awaitable[None]],
+) -> None:
+    """Works until cancelled. `move` starts the node again at another address."""
+    loop = asyncio.get_running_loop()
+    seen_at = loop.time()
+    while True:
+        await asyncio.sleep(CHECK_SECONDS)
+        swarm = current()
+        if swarm is None or not _has_lost_address(swarm):
+            seen_at = loop.time()
+            if swarm is not None:
+                swarm.agent.set_obstacle("")
+        elif swarm.manager is None and (address := await _new_address(swarm.membership, config)):
+            await move(swarm, address)
+        elif loop.time() - seen_at >= GONE_SECONDS:
+            swarm.agent.set_obstacle(
+                f"its host no longer has the address {host_of(swarm.membership.advertise_addr)}: give it "
+                "back, or restart the daemon with another --advertise-addr"
+            )
+
+
+def _has_lost_address(swarm: SwarmNode) -> bool:
+    if is_here(host_of(swarm.membership.advertise_addr)):
+        if not swarm.membership.was_local:
+            swarm.remember(replace(swarm.membership, was_local=True))
+        return False
+    # An only manager reaches itself without it, as on a laptop that has left its network.
+    is_alone = swarm.manager is not None and len(swarm.manager.raft.members) < 2
+    return swarm.membership.was_local and not is_alone
+
+
+async def _new_address(membership: Membership, config: DaemonConfig) -> str:
+    """Empty if a user has chosen the old one, or there is no other yet."""
+    if config.advertise_addr:
+        # It may name an interface, which has no address for a moment.
+        with suppress(InvalidArgument):
+            address = at_its_address(membership, config).advertise_addr
+            return "" if address == membership.advertise_addr else address
+        return ""
+    if membership.chosen_beside == "" or not is_unspecified(host_of(listen_address(membership, config))):
+        return ""
+    host = await _source_towards(membership.managers)
+    return host and join_address(host, split_address(membership.advertise_addr)[1])
+
+
+async def _source_towards(managers: Sequence[str]) -> str:
+    """The host's address from which a manager is reached: of several, that is the swarm's."""
+    loop = asyncio.get_running_loop()
+    for manager in managers:
+        with suppress(OSError):
+            async with asyncio.timeout(CONNECT_SECONDS):
+                transport, _ = await loop.create_connection(asyncio.Protocol, *split_address(manager))
+            host = str(transport.get_extra_info("sockname")[0])
+            transport.close()
+            return host
+    return ""

@@ -1,0 +1,1 @@
+"""Backup, restore, disaster recovery and repair of a manager's state."""

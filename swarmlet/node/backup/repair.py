@@ -1,0 +1,137 @@
+"""`system repair`: the ways out for a manager whose log is damaged, or contradicts the other managers'.
+
+Offline, like `state.check`. Nothing is deleted: the files as they were stay in the state directory.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.ca.keyring import KeyRing
+from swarmlet.node.backup.recovery import make_group_of_one
+from swarmlet.node.state.check import load_keys, stopped_state
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.raft.directory import JOURNAL, LogDiverged, RaftFiles
+from swarmlet.raft.recovery import salvage
+from swarmlet.util.files import replace_file, sync_directory
+
+_RESTORE = 'start the daemon, then run "swarmlet swarm leave --force" and "swarmlet system restore FILE"'
+
+
+def with_remedy(error: SwarmletError, state: StateDir, membership: Membership) -> FailedPrecondition:
+    """The error that ends the daemon of a manager whose files cannot be used."""
+    repair = f"swarmlet system repair --state-dir {state.path}"
+    reset, alone = f'"{repair} --reset"', f'"{repair} --force-new-cluster"'
+    if isinstance(error, LogDiverged):
+        remedy = (
+            f"To continue with the other managers' state, run {reset}. To continue with this manager's "
+            f"state, and give up what the others have changed since, run {alone}"
+        )
+    elif is_only_manager(membership):
+        remedy = (
+            f"To continue with what is still readable, run {alone}. To restore a backup instead, "
+            f"run {reset}, {_RESTORE}"
+        )
+    else:
+        remedy = (
+            f"To get the state from the other managers again, run {reset}. If they are lost for good, "
+            f"continue with what is still readable: {alone}"
+        )
+    return FailedPrecondition(
+        f"{error.message}. This manager does not take part, and keeps its files. {remedy}"
+    )
+
+
+def is_only_manager(membership: Membership) -> bool:
+    return set(membership.managers) <= {membership.advertise_addr}
+
+
+def check_has_log(state: StateDir, membership: Membership) -> None:
+    """Raises FailedPrecondition for a manager without files that no other manager could replace."""
+    if is_only_manager(membership) and not any(state.raft.glob("*")):
+        lost = SwarmletError(f"{state.raft / JOURNAL} is missing, and with it the state of the swarm")
+        raise with_remedy(lost, state, membership)
+
+
+def reset(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
+    """Gives the manager an empty log, which a leader fills again. Returns the report for the user.
+
+    Until then the manager does not vote. Raises SwarmletError or OSError.
+    """
+    with _repairing(directory, unlock_key) as (state, membership, keys, repaired):
+        RaftFiles(repaired, keys).journal.close()
+        kept = _replace_files(state, repaired, now)
+    if is_only_manager(membership):
+        return f"This manager's log is empty now. To restore a backup, {_RESTORE}.{kept}"
+    return f"This manager's log is empty now. Start the daemon: it gets the state from the leader.{kept}"
+
+
+def continue_alone(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
+    """Makes this the only manager, with what is readable of its files. Returns the report for the user.
+
+    Raises SwarmletError or OSError; the files are then unchanged.
+    """
+    with _repairing(directory, unlock_key) as (state, membership, keys, repaired):
+        address = membership.advertise_addr
+        try:
+            if state.raft.exists():
+                shutil.copytree(state.raft, repaired, copy_function=_copy_durably)
+            lost = salvage(repaired, keys)
+            make_group_of_one(
+                repaired,
+                keys,
+                node_id=membership.node_id,
+                address=address,
+                hostname="",
+                now=now,
+                rng=random.SystemRandom(),
+            )
+        except SwarmletError as error:
+            raise FailedPrecondition(
+                f"too little of {state.raft} is readable to continue with it. Use another manager, or "
+                f"restore a backup: repeat this command with --reset, {_RESTORE}"
+            ) from error
+        kept = _replace_files(state, repaired, now)
+        state.save_membership(replace(membership, managers=(address,)))
+    loss = f" {lost[0].upper()}{lost[1:]}: repeat the latest changes." if lost else ""
+    return f"This is the only manager now; start the daemon. Other managers become workers.{loss}{kept}"
+
+
+@contextmanager
+def _repairing(
+    directory: Path, unlock_key: Callable[[], str]
+) -> Generator[tuple[StateDir, Membership, KeyRing, Path], None, None]:
+    """The state of a stopped manager, and the place for its new files."""
+    with closing(stopped_state(directory)) as state:
+        membership = state.membership()
+        if membership is None or not state.keys.exists():
+            raise FailedPrecondition(f"{directory} is not the state directory of a manager")
+        repaired = state.path / "raft.repaired"
+        shutil.rmtree(repaired, ignore_errors=True)
+        try:
+            yield state, membership, load_keys(state, membership, unlock_key).ring, repaired
+        finally:
+            shutil.rmtree(repaired, ignore_errors=True)
+
+
+def _copy_durably(source: str, target: str) -> None:
+    replace_file(Path(target), [Path(source).read_bytes()])
+
+
+def _replace_files(state: StateDir, repaired: Path, now: datetime) -> str:
+    """Returns the sentence that tells where the old files are."""
+    said = ""
+    if state.raft.exists():
+        kept = state.path / f"raft.damaged-{now:%Y%m%dT%H%M%S.%f}"
+        state.move_raft(kept)
+        said = f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
+    repaired.rename(state.raft)
+    sync_directory(state.path)
+    return said

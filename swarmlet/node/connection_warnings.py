@@ -1,0 +1,48 @@
+"""Warnings on a node that cannot reach its swarm."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.ca.identity import Identity
+from swarmlet.control.quorum_errors import span
+from swarmlet.runtime.docker.config import OWNER_LABEL
+
+
+def way_back(identity: Identity, now: datetime) -> str:
+    """How to bring a node back whose certificate is not valid `now`; empty if it is."""
+    if identity.not_before <= now <= identity.not_after:
+        return ""
+    is_over = now > identity.not_after
+    when = f"expired at {identity.not_after}" if is_over else f"is not valid before {identity.not_before}"
+    text = (
+        f"The certificate of this node {when}, and the clock of this machine shows {now:%Y-%m-%d %H:%M %Z}. "
+        "If the clock is wrong, set it: the node then returns by itself. Otherwise the managers refuse it: "
+    )
+    again = 'and then "swarmlet swarm join" to let it join again as a new node.'
+    if identity.role == pb.NODE_ROLE_WORKER:
+        return f'{text}run "swarmlet swarm leave" {again}'
+    return (
+        f'{text}run "swarmlet swarm leave --force" {again} If the certificates of all managers have expired, '
+        'first run "swarmlet swarm init --force-new-cluster" on one of them, which continues with its state.'
+    )
+
+
+def containers_left_warning(node_id: str, reason: str) -> str:
+    """For a node that has left its swarm without its engine."""
+    return (
+        f"the engine does not answer ({reason}), so the swarm's containers were not removed. When it is "
+        f"back, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"
+    )
+
+
+def no_answer(managers: Sequence[str], seconds: float) -> str:
+    """The warning on a worker that has not reached the leader for `seconds`."""
+    return (
+        f"This node has not reached the leader of its swarm for {span(seconds)} "
+        f"(managers tried: {', '.join(managers)}). Its tasks keep running, and it reconnects by "
+        'itself. "swarmlet node ls" on a manager tells whether a majority of the managers is lost, '
+        "and how to recover."
+    )

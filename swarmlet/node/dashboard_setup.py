@@ -1,0 +1,108 @@
+"""Prepares the dashboard of this daemon: its certificate, and the host names that it accepts."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from cryptography import x509
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.ca.root import PAGES_LIFETIME, RootCA, split_certificates
+from swarmlet.dashboard.server import Certificate, Dashboard, GetCertificate
+from swarmlet.node.config import DaemonConfig
+
+if TYPE_CHECKING:
+    from swarmlet.control.frontend import Node
+    from swarmlet.node.swarm import SwarmNode
+
+    class Owner(Node, Protocol):
+        """The daemon."""
+
+        @property
+        def swarm(self) -> SwarmNode | None: ...
+
+
+def make_dashboard(config: DaemonConfig, owner: Owner) -> Dashboard:
+    """Raises InvalidArgument for an invalid name, and FailedPrecondition for an unreadable certificate."""
+    names = config.dashboard_names
+    for name in names:
+        if not name.isascii():
+            sent = name.encode("idna").decode()
+            raise InvalidArgument(f"--dashboard-name {name}: write it as browsers send it: {sent}")
+    if config.dashboard_cert:
+        given = _given(config.dashboard_cert, config.dashboard_key)
+        names = (*names, *_names_in(given, config.dashboard_cert))
+    return Dashboard(
+        owner,
+        address=config.dashboard_addr,
+        names=names,
+        certificate=_certificates(config, owner, names),
+        is_always_certified=config.dashboard_cert is not None,
+        shared_key=lambda: _shared_key(owner),
+    )
+
+
+def _cluster(owner: Owner) -> pb.Cluster | None:
+    """The swarm's cluster object, which only managers have."""
+    swarm = owner.swarm
+    return None if swarm is None or swarm.manager is None else swarm.manager.store.view.cluster()
+
+
+def _shared_key(owner: Owner) -> bytes:
+    """A secret that only managers have; empty on other nodes."""
+    cluster = _cluster(owner)
+    return b"" if cluster is None else cluster.root_ca.private_key_pem
+
+
+def _given(certificate: Path, key: Path | None) -> Certificate:
+    """The user's certificate and key, which may be in one file. Raises FailedPrecondition."""
+    return Certificate(_read(certificate), _read(key or certificate))
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise FailedPrecondition(f"cannot read {path} for the dashboard: {error.strerror}") from error
+
+
+def _names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
+    try:
+        leaf = split_certificates(certificate.chain_pem)[0]
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound) as error:
+        raise FailedPrecondition(f"{path} has no certificate with a server's names: {error}") from error
+    return tuple(names.get_values_for_type(x509.DNSName))
+
+
+def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> GetCertificate:
+    """Returns the user's certificate, read anew each time, or one signed by the swarm's root."""
+    signed: Certificate | None = None
+    signed_at = datetime.min.replace(tzinfo=UTC)
+
+    async def current() -> Certificate:
+        nonlocal signed, signed_at
+        if config.dashboard_cert:
+            return await asyncio.to_thread(_given, config.dashboard_cert, config.dashboard_key)
+        now, cluster = datetime.now(UTC), _cluster(owner)
+        if signed is None or (signed.is_provisional and cluster) or now - signed_at > PAGES_LIFETIME / 2:
+            # Only the event loop may read the daemon's state.
+            known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
+            signed, signed_at = await asyncio.to_thread(_signed, cluster, known, now), now
+        return signed
+
+    return current
+
+
+def _signed(cluster: pb.Cluster | None, names: list[str], now: datetime) -> Certificate:
+    if cluster is None:
+        # There is nothing to show yet, but visitors are told why.
+        root = RootCA.create(now)
+    else:
+        root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
+    chain, key = root.sign_pages([*dict.fromkeys(filter(None, names))], now)
+    return Certificate(chain, key, is_provisional=cluster is None)

@@ -1,0 +1,96 @@
+"""A small process that outlives the daemon and then answers the containers' DNS queries in its place.
+
+Traffic between containers is the kernel's and needs no daemon, but DNS does. The deputy reads what
+the daemon has saved: which containers are on which network, and the endpoint table. The next daemon
+redirects DNS to itself again and starts a deputy of its own, upon which this one exits.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+# `main` imports all else only once this deputy is needed: most never are.
+
+TAKE_OVER_SECONDS_MAX = 10.0
+
+
+class Deputy:
+    """The daemon's side."""
+
+    def __init__(self, attachments: Path, endpoints: Path) -> None:
+        """The files that `network.attachments` and `agent.task_store` write."""
+        self._files = [str(attachments), str(endpoints)]
+        self._log = attachments.with_name("deputy.log")
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def keep(self) -> None:
+        """Makes sure that a deputy is running.
+
+        Call it only once DNS is redirected to this daemon: the predecessor's deputy exits then.
+        """
+        if self._process is None or self._process.poll() is not None:
+            # Not the daemon's standard error: whoever reads that would wait for the deputy's end too.
+            with self._log.open("wb") as log:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", __name__, *self._files],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=log,
+                    start_new_session=True,
+                )
+
+    def take_over(self) -> None:
+        """Hands DNS to the deputy, as happens when this process ends.
+
+        Waits until it answers, but no longer than TAKE_OVER_SECONDS_MAX. Raises OSError when no deputy
+        is running and none can be started.
+        """
+        self.keep()
+        process, self._process = self._process, None
+        if process is not None and process.stdin is not None and process.stdout is not None:
+            process.stdin.close()
+            # The deputy writes nothing to its standard output, and closes it once it answers.
+            answer = select.poll()
+            answer.register(process.stdout, select.POLLIN)
+            answer.poll(TAKE_OVER_SECONDS_MAX * 1000)
+            process.stdout.close()
+            # It is meant to outlive us.
+            process.returncode = 0
+
+
+def main() -> None:
+    attachments, endpoints = map(Path, sys.argv[1:])
+    newest = attachments.with_name("deputy")
+    own = f"{os.getpid()}\n"
+    newest.write_text(own)
+    sys.stdin.buffer.read()
+
+    import asyncio
+
+    from swarmlet.agent.task_store import BOOT_ID, TableFile
+    from swarmlet.network.dns_fallback import stand_in
+    from swarmlet.node.logs import configure_logging
+
+    configure_logging("info", "text")
+
+    def is_relieved() -> bool:
+        try:
+            return newest.read_text() != own
+        except OSError:
+            # The node has left the swarm.
+            return True
+
+    def say_so() -> None:
+        os.dup2(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), sys.stdout.fileno())
+
+    table = TableFile(endpoints, BOOT_ID.read_text().strip()).load()
+    if table is not None:
+        asyncio.run(stand_in(attachments, table, answers=say_so, is_relieved=is_relieved))
+
+
+if __name__ == "__main__":
+    main()

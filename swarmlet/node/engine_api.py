@@ -1,0 +1,51 @@
+"""Serves Docker's own clients: at a socket beside the daemon's own, and over TCP if configured."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from swarmlet.engineapi.server import EngineAPI
+from swarmlet.engineapi.tls_listener import SecuredDoor, server_context
+from swarmlet.node.config import DaemonConfig
+from swarmlet.node.sockets.listeners import Listeners
+from swarmlet.transport.addresses import split_address
+
+if TYPE_CHECKING:
+    from swarmlet.engineapi.node import Node
+
+DOCKER_TLS_PORT: Final = 2376
+"""The port that clients use by default."""
+
+log = structlog.get_logger(__name__)
+
+
+async def serve_docker_clients(
+    config: DaemonConfig, listeners: Listeners, node: Node, serving: AsyncExitStack
+) -> None:
+    """Serves them until `serving` is closed.
+
+    Raises FailedPrecondition when the configured address cannot be served.
+    """
+    context = server_context(config.docker_certs) if config.docker_tls_addr else None
+    for warning in listeners.warnings:
+        log.warning(warning)
+    for listener in listeners.unused:
+        log.warning(
+            "systemd listens at a socket that the daemon's flags do not name",
+            socket=listener.getsockname(),
+            what_to_do='run "swarmlet system install" again',
+        )
+        server = await asyncio.start_server(lambda _, writer: writer.close(), sock=listener)
+        serving.callback(server.close)
+    api = EngineAPI(listeners.docker, node)
+    api.start()
+    serving.push_async_callback(api.stop)
+    if context is not None:
+        secured = SecuredDoor(context, api.connect)
+        serving.push_async_callback(secured.stop)
+        await secured.start(*split_address(config.docker_tls_addr, DOCKER_TLS_PORT))
+        log.info("Docker's clients with certificates are served", address=config.docker_tls_addr)

@@ -1,0 +1,1 @@
+"""A running node's credentials: certificate renewal, autolock, and checks of its peers' roles."""

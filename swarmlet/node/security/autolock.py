@@ -1,0 +1,69 @@
+"""Follows the swarm's autolock settings on a manager; `vault` has the keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.node.state.keystore import Vault
+from swarmlet.store.store import Store
+from swarmlet.store.watch import WatchOverflow
+
+RETRY_SECONDS = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(eq=False, kw_only=True)
+class KeyKeeper:
+    """Keeps a manager's keys in step with the cluster's settings while the manager runs.
+
+    When the unlock key changes, or autolock is turned on or off, the keys are sealed again, a new key
+    replaces the one that seals the manager's files, and the files are sealed with it: the old unlock key
+    and an old copy of the keys cannot open anything that is written afterwards.
+    """
+
+    vault: Vault
+    store: Store
+    reseal: Callable[[], Awaitable[None]]
+    """Returns once all of raft's files are sealed with the current key."""
+    just_locked: Callable[[], None]
+    """Called when the keys were stored unsealed until now.
+
+    Whatever they sealed may have been read, including the private key of the certificate.
+    """
+
+    async def run(self) -> None:
+        """Works until cancelled; retries after errors."""
+        with self.store.watching(lambda change: isinstance(change.current, pb.Cluster)) as watcher:
+            while True:
+                try:
+                    await self._follow()
+                except (SwarmletError, OSError) as error:
+                    log.warning("cannot update the keys of this manager's files", error=str(error))
+                    await asyncio.sleep(RETRY_SECONDS)
+                    continue
+                try:
+                    await watcher.next()
+                except WatchOverflow:
+                    continue
+
+    async def _follow(self) -> None:
+        keys = self.vault.keys
+        cluster = self.store.view.cluster()
+        if cluster is not None and not keys.is_followed(cluster.unlock_key, cluster.version.index):
+            was_locked = keys.locks
+            await asyncio.to_thread(keys.follow, cluster.unlock_key, cluster.version.index)
+            log.info("the keys of this manager's files were sealed again", locks=keys.locks)
+            if keys.locks and not was_locked:
+                self.just_locked()
+        # Also finishes a change that a crash interrupted.
+        if keys.ring.older:
+            await self.reseal()
+            await asyncio.to_thread(self.vault.reseal_identity)
+            await asyncio.to_thread(keys.forget_older)

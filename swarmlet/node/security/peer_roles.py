@@ -1,0 +1,84 @@
+"""Whether a caller still has the role that its certificate states.
+
+Judged by this manager's state, which may be outdated: a caller newer than that state is never
+refused. `transport.authorization` refuses and ends calls; `PeerGuard` filters what managers send to raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.raft.node import RaftNode
+from swarmlet.store.store import Store
+from swarmlet.transport.authorization import Peer
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(eq=False)
+class Standing:
+    store: Store
+    raft: RaftNode
+
+    def is_removed(self, peer: Peer) -> bool:
+        """Whether the node was removed from the swarm."""
+        return self.store.view.nodes.get(peer.node_id) is None and not self._is_behind(peer)
+
+    def is_demoted(self, peer: Peer) -> bool:
+        """Whether the node is to be a worker, and the others have removed it from the raft group."""
+        if peer.node_id in self.raft.core.members:
+            return False
+        node = self.store.view.nodes.get(peer.node_id)
+        is_manager = node is not None and node.spec.role == pb.NODE_ROLE_MANAGER
+        return not is_manager and not self._is_behind(peer)
+
+    def _is_behind(self, peer: Peer) -> bool:
+        """Whether this manager's state may be older than the role in the caller's certificate.
+
+        Such callers are accepted: otherwise, a new leader could never bring this manager up to date.
+        """
+        if self.store.view.cluster() is None:
+            return True
+        return not self.raft.is_leader and self.raft.core.applied_index < peer.role_version
+
+
+@dataclass(eq=False)
+class PeerGuard:
+    """Filters the other managers' messages to raft."""
+
+    raft: RaftNode
+    standing: Standing
+    _callers: dict[str, Peer] = field(init=False, default_factory=dict)
+    _unheard: set[str] = field(init=False, default_factory=set)
+
+    def let_in(self, caller: Peer) -> None:
+        """Call it before passing on any message from the caller."""
+        self._callers[caller.node_id] = caller
+        self._unheard.discard(caller.node_id)
+
+    def is_removed(self, node_id: str) -> bool:
+        """For a caller that `let_in` has seen."""
+        return self.standing.is_removed(self._callers[node_id])
+
+    def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
+        if self.standing.is_demoted(self._callers[peer]) and not self._is_harmless(message):
+            if peer not in self._unheard:
+                self._unheard.add(peer)
+                log.info("ignoring messages of a demoted manager", peer=peer)
+            return None
+        return self.raft.on_message(peer, message)
+
+    def _is_harmless(self, message: pb.RaftMessage) -> bool:
+        """Whether this message of a node without a vote changes nothing in raft.
+
+        The answer tells a demoted manager that it is no longer one, and a manager that is demoted while it
+        joins is brought up to date first.
+        """
+        if message.request_vote.pre_vote or message.generation < self.raft.core.generation:
+            return True
+        kind = message.WhichOneof("message")
+        return kind in ("append_reply", "snapshot_reply") and message.term <= self.raft.core.term

@@ -1,0 +1,153 @@
+"""Gets the sockets of Docker's clients so that they outlive the daemon: from systemd, or from a
+`sockets.holder`.
+
+There are two: one for the host, and one for tasks that mount the engine's socket. The second lies in a
+directory that only the daemon's user can enter, because it has the owner and mode of the engine's socket.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.node.sockets import holder as keeper
+from swarmlet.node.sockets.local import NOWHERE, docker_socket_of, open_socket, task_socket_beside
+from swarmlet.node.sockets.systemd import PassedSocket
+from swarmlet.transport.local_socket import RESTARTING_SUFFIX
+from swarmlet.util.files import make_directory
+
+DOCKER_NAME = "docker"
+"""The FileDescriptorName= of a further socket for Docker's clients, at a path that no flag names."""
+
+
+class Listeners:
+    """Call `open`, and `close` at the end. Blocking."""
+
+    def __init__(
+        self, path: Path, docker_socket: str, group: str, passed: Sequence[PassedSocket] = ()
+    ) -> None:
+        """The values of --socket, --docker-socket and --group, and what systemd has passed."""
+        self._path = path
+        self._docker_socket = docker_socket
+        self._group = group
+        self._keeper_path = task_socket_beside(path).with_name("keeper")
+        self._restarting = Path(f"{path}{RESTARTING_SUFFIX}")
+        self._own: list[Path] = []
+        self._keeper: socket.socket | None = None
+        # Copies, since servers close what they are given.
+        self.unused = [each.socket.dup() for each in passed if each.name != DOCKER_NAME or self._is_off]
+        """Passed by systemd for paths that the flags no longer name."""
+        self.docker = [each.socket.dup() for each in passed if each.name == DOCKER_NAME and not self._is_off]
+        self.local = _take(self.unused, path)
+        """The daemon's own socket, if systemd has passed it."""
+        self.warnings: list[str] = []
+
+    def open(self, *, keep: bool) -> None:
+        """With `keep`, or where one ran before, a keeper holds what systemd does not.
+
+        Raises FailedPrecondition if the socket that --docker-socket names cannot be used.
+        """
+        if self._is_off:
+            return
+        try:
+            _make_private(self._keeper_path.parent)
+        except OSError as error:
+            self.warnings.append(f"tasks do not get the swarm's socket: {error}")
+            self._open([docker_socket_of(self._path, self._docker_socket)], [])
+            return
+        paths = [docker_socket_of(self._path, self._docker_socket), task_socket_beside(self._path)]
+        with keeper.connect(self._keeper_path) or contextlib.nullcontext() as earlier:
+            kept = keeper.receive(earlier) if earlier else []
+            keep = keep or bool(kept)
+            try:
+                own = self._open(paths, kept)
+            finally:
+                for each in kept:
+                    each.close()
+            if own and keep:
+                try:
+                    keeper.start_keeper(self._keeper_path, self._path, own)
+                except OSError as error:
+                    self.warnings.append(f"the sockets will not outlive the daemon: {error}")
+                else:
+                    self._own = []
+
+    def attach(self) -> None:
+        """Tells the keeper, if there is one, that a daemon runs until this process ends or calls `close`."""
+        if self.docker and not self._own:
+            self._keeper = keeper.connect(self._keeper_path)
+        self.announce_restart()
+
+    def announce_restart(self) -> None:
+        """Makes commands wait for the daemon's own socket, as Docker's clients do for theirs."""
+        if self._keeper is not None:
+            with contextlib.suppress(OSError):
+                self._restarting.touch()
+
+    def announce_ready(self) -> None:
+        self._restarting.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        for each in (*self.docker, *self.unused, self.local, self._keeper):
+            if each is not None:
+                each.close()
+        for path in self._own:
+            path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            self._keeper_path.parent.rmdir()
+
+    @property
+    def _is_off(self) -> bool:
+        return self._docker_socket == NOWHERE
+
+    def _open(self, paths: list[Path], kept: list[socket.socket]) -> list[socket.socket]:
+        """The first path is the host's socket. Returns the sockets that are not systemd's."""
+        public, own = paths[0], []
+        for path in paths:
+            try:
+                listener = _take(self.unused, path)
+                if listener is None:
+                    listener = _take(kept, path)
+                    if listener is None or path == public:
+                        listener = open_socket(
+                            path, group=self._group, flag="--docker-socket", bound=listener
+                        )
+                    listener.listen(socket.SOMAXCONN)
+                    own.append(listener)
+                    self._own.append(path)
+                self.docker.append(listener)
+            except (FailedPrecondition, OSError) as error:
+                if path == public and self._docker_socket:
+                    raise
+                self.warnings.append(f"Docker's clients are not served at {path}: {error}")
+        return own
+
+
+def refuse_waiting(passed: Sequence[PassedSocket], local: Path, reason: str) -> None:
+    """For a daemon that has failed: systemd would let Docker's clients wait until one starts."""
+    for each in passed:
+        if each.socket.getsockname() != str(local):
+            for _ in range(socket.SOMAXCONN):
+                if not keeper.refuse_client(each.socket, f"the swarmlet daemon has failed: {reason}"):
+                    break
+
+
+def _make_private(directory: Path) -> None:
+    make_directory(directory)
+    if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
+        raise PermissionError(f"{directory} is not a directory of this user")
+    directory.chmod(0o700)
+
+
+def _take(sockets: list[socket.socket], path: Path) -> socket.socket | None:
+    """Removes the socket that is bound at `path` from the list."""
+    for each in sockets:
+        name = each.getsockname()
+        if isinstance(name, str) and os.path.realpath(name) == os.path.realpath(path):
+            sockets.remove(each)
+            return each
+    return None

@@ -1,0 +1,1 @@
+"""The daemon's state directory: its layout, the keys in it, and checks of its integrity."""

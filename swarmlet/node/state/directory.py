@@ -1,0 +1,206 @@
+"""The state directory of a daemon: its lock, its format and its files.
+
+lock           held while a daemon runs
+version.json   the format of everything here, and the version that ran here last
+node.json      the swarm this node is in (absent: none)
+runtime.json   what runs its tasks, and why that was chosen
+certificates/  its identity
+keys           on managers: the keys that seal what is secret in all of this; absent elsewhere
+raft/          the managers' log and snapshot
+raft.before/   the same, with its keys, of a group that was replaced by one recreated from another manager
+raft.damaged-TIME/  the same, with its keys, as `system repair` found them; only users delete it
+worker/        the agent's tasks
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any, TypeVar
+
+from swarmlet import __version__
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.util.files import make_directory, replace_file, sync_directory
+
+FORMAT = 1
+"""Increased for changes that older versions would misread; they ignore mere additions.
+
+Journal and snapshot have formats of their own, and the state in them has a feature level.
+"""
+
+
+R = TypeVar("R")
+
+
+@dataclass(frozen=True)
+class Membership:
+    """What a node needs to find its swarm again."""
+
+    node_id: str
+    cluster_id: str
+    advertise_addr: str
+    managers: Sequence[str] = field(default_factory=tuple)
+    """Last known mutual-TLS addresses of managers."""
+    chosen_beside: str | None = None
+    """The daemon's --advertise-addr when a command named the address, which holds until that flag changes.
+
+    None: the address follows the daemon's flags.
+    """
+    listen_addr: str = ""
+    """Where a command has told this node's manager to listen; empty: where the daemon's flag says."""
+    listen_beside: str = ""
+    """The daemon's --listen-addr at that time: `listen_addr` holds until that flag changes."""
+    was_local: bool = False
+    """Whether the host has had the advertised address itself, rather than a router in front of it."""
+
+
+@dataclass(frozen=True)
+class RuntimeChoice:
+    runtime: str
+    """"docker" or "process"."""
+    reason: str
+    """The end of a sentence for the user."""
+
+
+class StateDir:
+    """One daemon's directory. Blocking calls, all short."""
+
+    def __init__(self, path: Path) -> None:
+        """Takes the directory for this process. Raises FailedPrecondition when it is taken or unusable."""
+        self.path = path
+        self.certificates = path / "certificates"
+        self.keys = path / "keys"
+        self.raft = path / "raft"
+        self.worker = path / "worker"
+        self._saving = threading.Lock()
+        try:
+            make_directory(path, 0o700)
+            self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise FailedPrecondition(f"cannot use the state directory {path}: {error.strerror}") from error
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(self._lock)
+            raise FailedPrecondition(
+                f"the state directory {path} is in use by another swarmlet daemon; "
+                "give each daemon its own with --state-dir"
+            ) from None
+        try:
+            self._check_format()
+        except BaseException:
+            self.close()
+            raise
+
+    def _check_format(self) -> None:
+        """Raises FailedPrecondition for a directory that only a newer version can read."""
+        found, writer = self._written()
+        if found > FORMAT:
+            raise FailedPrecondition(
+                f"the state directory {self.path} was written by Swarmlet {writer} in format {found}; this "
+                f"version, {__version__}, reads formats up to {FORMAT}. Start the newer version again, or "
+                "remove the directory and let this node join again"
+            )
+
+    def _written(self) -> tuple[int, str]:
+        """Format and version of the directory; 0 and "" if no daemon has recorded them yet."""
+        path = self.path / "version.json"
+        return _read(path, lambda v: (int(v["format"]), str(v["version"])), "remove it") or (0, "")
+
+    def note_version(self) -> None:
+        """Records that this version uses the directory; call it before writing anything else here."""
+        if self._written() != (FORMAT, __version__):
+            values = {"format": FORMAT, "version": __version__}
+            replace_file(self.path / "version.json", [json.dumps(values).encode()])
+
+    def membership(self) -> Membership | None:
+        """The swarm this node is in; None when in none. Raises FailedPrecondition for a damaged file."""
+        remedy = "restore it from a backup, or remove the state directory and let this node join again"
+        return _read(self.path / "node.json", _membership, remedy)
+
+    def save_membership(self, membership: Membership) -> None:
+        """May be called from any thread."""
+        with self._saving:
+            replace_file(self.path / "node.json", [json.dumps(asdict(membership), indent=1).encode()])
+
+    def runtime(self) -> RuntimeChoice | None:
+        """The runtime of the node's tasks; None if it was not saved."""
+        path = self.path / "runtime.json"
+        remedy = "remove it, and start the daemon with --runtime docker or --runtime process"
+        choice = _read(path, lambda v: RuntimeChoice(str(v["runtime"]), str(v["reason"])), remedy)
+        if choice is not None and choice.runtime not in ("docker", "process"):
+            raise FailedPrecondition(f"{path} names the unknown runtime {choice.runtime!r}; remove it")
+        return choice
+
+    def save_runtime(self, choice: RuntimeChoice) -> None:
+        replace_file(self.path / "runtime.json", [json.dumps(asdict(choice), indent=1).encode()])
+
+    def forget_swarm(self) -> None:
+        """Removes all files of the swarm; node.json first, so that after a crash the node is in no swarm."""
+        (self.path / "node.json").unlink(missing_ok=True)
+        (self.path / "runtime.json").unlink(missing_ok=True)
+        self.forget_keys()
+        for directory in (self.certificates, self.raft, self.path / "raft.before", self.worker):
+            shutil.rmtree(directory, ignore_errors=True)
+        memory_notes.remove_all(self.path)
+
+    def forget_raft(self, *, keep_aside: bool) -> None:
+        """Removes the raft files, so that the node can become a manager again.
+
+        With `keep_aside` they are moved to raft.before: if a group that was recreated from another
+        manager has removed this one, only these files may hold the old group's last changes.
+        """
+        aside = self.path / "raft.before"
+        if keep_aside and not self.raft.exists():
+            # They were moved before, and a later step failed.
+            return
+        shutil.rmtree(aside, ignore_errors=True)
+        if keep_aside:
+            self.move_raft(aside)
+        elif self.raft.exists():
+            # In one step: what a crash left of them would look like damage.
+            self.raft.rename(aside)
+            shutil.rmtree(aside, ignore_errors=True)
+
+    def move_raft(self, target: Path) -> None:
+        """Moves the raft files, with a copy of the keys that open them."""
+        if self.keys.exists():
+            replace_file(self.raft / "keys", [self.keys.read_bytes()])
+        self.raft.rename(target)
+        sync_directory(self.path)
+
+    def forget_keys(self) -> None:
+        """Removes the keys, including files that a crash left half-written."""
+        for path in (self.keys, self.keys.with_name("keys.tmp")):
+            path.unlink(missing_ok=True)
+        sync_directory(self.path)
+
+    def close(self) -> None:
+        os.close(self._lock)
+
+
+def _read(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
+    """What the file says; None if there is none. Raises FailedPrecondition, with the remedy, for damage."""
+    try:
+        return parse(json.loads(path.read_text()))
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
+        raise FailedPrecondition(f"{path} is damaged ({error}); {remedy}") from error
+
+
+def _membership(values: dict[str, Any]) -> Membership:
+    known = {each.name: values[each.name] for each in fields(Membership) if each.name in values}
+    membership = Membership(**{**known, "managers": tuple(values["managers"])})
+    ids = (membership.node_id, membership.cluster_id)
+    texts = (*ids, membership.advertise_addr, membership.listen_addr, *membership.managers)
+    if not all(ids) or not all(isinstance(text, str) for text in texts):
+        raise ValueError("a name or an address is missing or not text")
+    return membership

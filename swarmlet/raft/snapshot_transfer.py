@@ -1,0 +1,268 @@
+"""Takes, sends, receives and installs snapshots in the background, and shortens the journal.
+
+Used by `node`, whose rounds never wait for any of this. Work on files runs in threads, in steps so small that
+they do not hold up the event loop; `core` gets the results as events of the next round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
+from swarmlet.raft.consensus import Restoring, StateMachine
+from swarmlet.raft.core import Core
+from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotSource, SnapshotWriter, encoded
+from swarmlet.raft.state import IncomingSnapshot, RaftSettings, SnapshotTransfer
+from swarmlet.raft.validation import snapshot_objection
+from swarmlet.raft.worker import Worker
+from swarmlet.util.task_set import Background
+
+RETRY_SECONDS = 10.0
+FEED_BYTES = 64 << 10
+"""How much of a snapshot is parsed at once on the event loop: that takes a few milliseconds."""
+
+R = TypeVar("R")
+
+log = structlog.get_logger(__name__)
+
+
+def restore_at_once(machine: StateMachine, source: SnapshotSource) -> None:
+    """Restores a snapshot. Blocking. Raises ValueError, SnapshotCorrupt or OSError, with nothing changed."""
+    restoring = machine.begin_restore(source.snapshot.last_index)
+    for part in source.state():
+        restoring.feed(part)
+    restoring.finish()
+
+
+@dataclass(eq=False, kw_only=True)
+class Carrier:
+    """Implements `state.SnapshotCarrier`. All methods on the event loop."""
+
+    core: Core = field(init=False)
+    """Set before anything is called."""
+    files: RaftFiles
+    machine: StateMachine
+    settings: RaftSettings
+    files_thread: Worker
+    transfer_thread: Worker
+    on_core: Callable[[Callable[[], None]], None]
+    """Makes a call part of the next round."""
+    _background: Background = field(init=False, default_factory=Background)
+    _taking: asyncio.Task[None] | None = field(init=False, default=None)
+    _rewriting: asyncio.Task[OSError | None] | None = field(init=False, default=None)
+    _not_before: float = field(init=False, default=float("-inf"))
+    _writers: dict[IncomingSnapshot, SnapshotWriter] = field(init=False, default_factory=dict)
+    _lock: threading.Lock = field(init=False, default_factory=threading.Lock)
+
+    def __post_init__(self) -> None:
+        self._kept = self.files.snapshot.last_index if self.files.snapshot is not None else 0
+
+    def begin_what_is_due(self) -> None:
+        """Called once per round."""
+        takes = self._taking is None and self.core.snapshot_is_due()
+        rewrites = self._rewriting is None and self.files.journal.may_shrink
+        if not (takes or rewrites) or asyncio.get_running_loop().time() < self._not_before:
+            return
+        if takes:
+            self._taking = self._background.begin(self._take())
+        if rewrites:
+            self._rewriting = self._background.begin(self._rewrite_journal())
+
+    async def close(self) -> None:
+        await self._background.cancel()
+
+    def discard_leftovers(self) -> None:
+        """Blocking. Call it when the threads have ended."""
+        for writer in self._writers.values():
+            writer.discard()
+        self._writers.clear()
+
+    # ---- this manager's own snapshots
+
+    async def _take(self) -> None:
+        try:
+            covered, state = self.core.begin_snapshot()
+            await self.files_thread.run(lambda: self._write(covered, state))
+        except Exception as error:
+            # The log grows until a snapshot can be written again, for example once the disk has space.
+            if isinstance(error, OSError):
+                log.error("cannot write a snapshot", error=str(error), again_in_seconds=RETRY_SECONDS)
+            else:
+                log.exception("cannot write a snapshot", again_in_seconds=RETRY_SECONDS)
+            self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
+        else:
+            self.on_core(lambda: self.core.finish_snapshot(covered.last_index))
+        finally:
+            self._taking = None
+
+    def _write(self, covered: Snapshot, state: Iterator[bytes]) -> None:
+        writer = self.files.snapshot_file.create()
+        try:
+            for part in encoded(covered, state):
+                writer.write(part)
+            writer.finish()
+            self.keep(covered.last_index, writer)
+        finally:
+            writer.discard()
+
+    def keep(self, last_index: int, writer: SnapshotWriter) -> None:
+        """In a thread. Keeps the newer one if this manager's own and the leader's are ready together."""
+        with self._lock:
+            if last_index > self._kept:
+                self.files.snapshot_file.keep(writer)
+                self._kept = last_index
+            else:
+                writer.discard()
+
+    # ---- the journal
+
+    async def _rewrite_journal(self) -> OSError | None:
+        """Returns the error if the new file could not be written."""
+        journal = self.files.journal
+        try:
+            # As an event of a round: otherwise a sync may be using the journal.
+            rewrite = await self._in_round(journal.begin_rewrite)
+            try:
+                await self.files_thread.run(rewrite.write)
+            except OSError as error:
+                await self._in_round(lambda: journal.abandon_rewrite(rewrite))
+                log.error("cannot shorten the journal", error=str(error), again_in_seconds=RETRY_SECONDS)
+                self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
+                return error
+            await self._in_round(lambda: journal.finish_rewrite(rewrite))
+            return None
+        finally:
+            self._rewriting = None
+
+    async def _in_round(self, call: Callable[[], R]) -> R:
+        done: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+
+        def run() -> None:
+            if not done.done():
+                done.set_result(call())
+
+        self.on_core(run)
+        return await done
+
+    async def reseal(self, next_round: Callable[[], Awaitable[None]]) -> None:
+        """Returns when both journal and snapshot are sealed with the current key.
+
+        Raises OSError, or Unavailable when this manager stops.
+        """
+        current = self.files.keys.current
+        while self.files.journal.key_id != current.id:
+            if self._rewriting is None:
+                self._rewriting = self._background.begin(self._rewrite_journal())
+            rewriting = self._rewriting
+            await asyncio.wait({rewriting})
+            if rewriting.cancelled():
+                raise Unavailable("this manager is stopping")
+            if error := rewriting.result():
+                raise error
+            await next_round()
+        await self.files_thread.run(self._reseal_snapshot)
+
+    def _reseal_snapshot(self) -> None:
+        with self._lock:
+            self.files.snapshot_file.reseal()
+
+    # ---- to a follower
+
+    def read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
+        self._background.begin(self._read_part(peer, transfer))
+
+    async def _read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
+        offset = transfer.acknowledged
+
+        def read() -> bytes:
+            if transfer.source is None:
+                transfer.source = self.files.snapshot_file.open()
+                if transfer.source is None:
+                    raise SnapshotCorrupt("the snapshot file is gone")
+            return transfer.source.read(offset, self.settings.snapshot_chunk_bytes)
+
+        try:
+            data = await self.transfer_thread.run(read)
+        except Exception:
+            log.exception("the snapshot for a manager cannot be read", manager=peer)
+            self.on_core(lambda: self.core.part_not_read(peer, transfer))
+            return
+        self.on_core(lambda: self.core.part_read(peer, transfer, offset, data))
+
+    # ---- from the leader
+
+    def write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
+        self._background.begin(self._write_part(incoming, chunk))
+
+    async def _write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
+        try:
+            await self.transfer_thread.run(lambda: self._append(incoming, chunk))
+        except Exception as error:
+            self._fail(error)
+            return
+        self.on_core(lambda: self.core.part_written(incoming, chunk))
+        if chunk.last:
+            await self._install(incoming)
+
+    def _append(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
+        writer = self._writers.get(incoming)
+        if writer is None:
+            # An earlier snapshot that is still incomplete is discarded.
+            self.discard_leftovers()
+            writer = self._writers[incoming] = self.files.snapshot_file.create()
+        writer.write(chunk.data)
+
+    async def _install(self, incoming: IncomingSnapshot) -> None:
+        writer = self._writers.pop(incoming, None)
+        if writer is None:
+            # It was discarded, since a newer snapshot has begun to arrive.
+            return
+        try:
+            covered, restoring = await self._verify(writer, incoming)
+            await self.transfer_thread.run(lambda: self.keep(covered.last_index, writer))
+        except asyncio.CancelledError:
+            # A thread may still write to the file: it is discarded when the threads have ended.
+            self._writers[incoming] = writer
+            raise
+        except SnapshotCorrupt as error:
+            log.error("snapshot refused", sender=incoming.sender, error=str(error))
+            self.on_core(lambda: self.core.refuse_snapshot(incoming))
+            writer.discard()
+        except Exception as error:
+            self._fail(error)
+            writer.discard()
+        else:
+            await self._in_round(lambda: self.core.install(incoming.sender, covered, restoring.finish))
+            while restoring.free_some():  # noqa: ASYNC110 - nothing is waited for
+                await asyncio.sleep(0)
+
+    async def _verify(self, writer: SnapshotWriter, incoming: IncomingSnapshot) -> tuple[Snapshot, Restoring]:
+        """Reads all of it into a state beside the one in use. Raises SnapshotCorrupt, ValueError, OSError."""
+        await self.transfer_thread.run(writer.finish)
+        reader = writer.reader()
+        reason = snapshot_objection(reader.snapshot, incoming.last_index, incoming.last_term)
+        if reason is not None:
+            raise SnapshotCorrupt(f"the snapshot from manager {incoming.sender} is refused: {reason}")
+        restoring = self.machine.begin_restore(reader.snapshot.last_index)
+        state = reader.state()
+        while (part := await self.transfer_thread.run(lambda: next(state, None))) is not None:
+            for start in range(0, len(part), FEED_BYTES):
+                restoring.feed(part[start : start + FEED_BYTES])
+                await asyncio.sleep(0)
+        return reader.snapshot, restoring
+
+    def _fail(self, error: Exception) -> None:
+        """Stops this manager, which cannot keep what the leader sends it."""
+
+        def stop() -> None:
+            raise error
+
+        self.on_core(stop)

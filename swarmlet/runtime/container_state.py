@@ -1,0 +1,109 @@
+"""The state of a task's container or program, and what the controllers of both runtimes share."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.runtime.base import TaskFailed, TaskResources
+from swarmlet.util.task_set import first_of
+
+HOST_SHUTDOWN = "stopped when its node was shut down"
+OUT_OF_MEMORY = "killed because it ran out of memory"
+_HEALTH_OUTPUT_LENGTH_MAX = 500
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(kw_only=True)
+class Life:
+    """The known state of one container or program. It runs only once: an end is final."""
+
+    exit_code: int | None = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    health: str = ""
+    """"starting", "healthy" or "unhealthy"; empty without a health check."""
+    health_known: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once it is healthy or unhealthy."""
+    unhealthy: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def end(self, exit_code: int) -> None:
+        if self.exit_code is None:
+            self.exit_code = exit_code
+        self.ended.set()
+
+    def became(self, health: str) -> None:
+        if health not in ("starting", "healthy", "unhealthy"):
+            return
+        self.health = health
+        if health != "starting":
+            self.health_known.set()
+        if health == "unhealthy":
+            self.unhealthy.set()
+
+
+class Controller:
+    """The part of `base.TaskController` that both runtimes have in common."""
+
+    def __init__(self, task: pb.Task, resources: TaskResources) -> None:
+        self._task = task
+        self._resources = resources
+        self._begun = asyncio.Event()
+        """Set once the task was started, or its start has failed."""
+        self._stopping = asyncio.Event()
+
+    async def shutdown(self) -> None:
+        raise NotImplementedError
+
+    async def _raise_for_end(self) -> None:
+        """Raises TaskFailed, with the cause if it is known, unless the task has exited with 0 by itself."""
+        raise NotImplementedError
+
+    async def _health_output(self) -> str:
+        """What the last health check has written."""
+        raise NotImplementedError
+
+    async def _until_healthy(self, life: Life) -> None:
+        await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
+        if life.ended.is_set():
+            await self._raise_for_end()
+        elif self._stopping.is_set():
+            raise TaskFailed("task: stopped before it was healthy")
+        elif life.unhealthy.is_set():
+            await self._fail_unhealthy(life)
+
+    async def _until_ended(self, life: Life) -> None:
+        await first_of(life.ended.wait(), life.unhealthy.wait())
+        if not life.ended.is_set():
+            await self._fail_unhealthy(life)
+        await self._raise_for_end()
+
+    async def _fail_unhealthy(self, life: Life) -> None:
+        _log.warning("task is unhealthy and is stopped", task_id=self._task.id)
+        output = _one_line(await self._health_output())
+        await self.shutdown()
+        raise TaskFailed(f"task: unhealthy: {output}" if output else "task: unhealthy", life.exit_code)
+
+
+def exit_message(exit_code: int, cause: str = "") -> str:
+    """In Docker's words, followed by the cause."""
+    return ": ".join(filter(None, ("task", f"non-zero exit ({exit_code})" if exit_code else "", cause)))
+
+
+def raise_for_exit(exit_code: int | None) -> None:
+    """Raises TaskFailed for any exit code but 0."""
+    if exit_code:
+        raise TaskFailed(exit_message(exit_code), exit_code)
+
+
+def _one_line(output: str) -> str:
+    """The end of a program's output, where the reason usually is, without what controls a terminal."""
+    text = " ".join("".join(c if c.isprintable() else " " for c in output).split())
+    return text if len(text) <= _HEALTH_OUTPUT_LENGTH_MAX else f"...{text[-_HEALTH_OUTPUT_LENGTH_MAX:]}"
+
+
+def stop_grace_seconds_of(spec: pb.ContainerSpec) -> float:
+    return spec.stop_grace_period_ns / 1e9 if spec.HasField("stop_grace_period_ns") else 10.0

@@ -1,0 +1,1 @@
+"""The runtime of a node with a Docker Engine: each task is a container."""

@@ -1,0 +1,254 @@
+"""The event loop's client of a Docker Engine: API versions, lasting streams, and errors for the user.
+
+Called by the docker runtime for events, logs and attachments, by the API for Docker's clients for what it
+passes through, and earlier by code that checks whether this host has an engine. All other requests go
+through the `docker` package: see `api.engine`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import json
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+from yarl import URL
+
+from swarmlet.api.errors import FailedPrecondition, Unavailable, innermost
+from swarmlet.runtime.engine_address import socket_path
+
+Version = tuple[int, int]
+
+API_VERSION_MIN: Final[Version] = (1, 41)
+"""The oldest version with all that this code needs: Docker Engine 20.10."""
+API_VERSION_MAX: Final[Version] = (1, 51)
+"""The newest version that this code supports; newer engines still support it, unless they say otherwise."""
+ASK_SECONDS_MAX: Final = 20.0
+"""The timeout for asking the version: an engine that has just started is slow."""
+CONNECT_SECONDS_MAX: Final = 5.0
+HEADER_BYTES_MAX: Final = 64 * 1024
+_REFUSAL_LENGTH_MAX = 300
+
+
+class SpokenVersions(NamedTuple):
+    oldest: Version
+    newest: Version
+
+
+class EngineUnavailable(Unavailable):
+    """The engine does not answer. The request may or may not have been carried out."""
+
+
+class EngineUnusable(EngineUnavailable):
+    """The engine is there, but cannot be used until someone changes its setup or the daemon's."""
+
+
+class EngineRefused(FailedPrecondition):
+    """The engine answered with an error; the text is its own."""
+
+    def __init__(self, status: int, words: str) -> None:
+        super().__init__(words)
+        self.status = status
+
+
+def origin_of(url: str) -> str:
+    """What the URLs of requests to the engine begin with. Raises EngineUnusable for an invalid address."""
+    scheme, _, address = url.partition("://")
+    if scheme == "unix":
+        return "http://docker"
+    try:
+        server = URL(f"{scheme.replace('tcp', 'http')}://{address}").origin()
+    except ValueError:
+        server = URL()
+    if server.scheme not in ("http", "https") or (scheme == "tcp" and server.explicit_port is None):
+        raise EngineUnusable(f"invalid engine address {url}: expected unix:///PATH or tcp://HOST:PORT")
+    return str(server)
+
+
+class Connection:
+    """Opens a new connection for each request. Methods raise EngineUnavailable.
+
+    So the engine cannot close an idle connection just when a request uses it, and it notices when a request
+    is abandoned.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._origin = origin_of(url)
+        self._path = socket_path(url)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(force_close=True, limit=0)
+            if self._path is None
+            else aiohttp.UnixConnector(str(self._path), force_close=True, limit=0),
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+        )
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        target: str,
+        *,
+        headers: Iterable[tuple[str, str]] = (),
+        data: Any = None,
+        seconds_max: float | None = None,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Yields any response, including errors. Without a limit it waits as long as the caller does."""
+        timeout = aiohttp.ClientTimeout(total=seconds_max, sock_connect=seconds_max or CONNECT_SECONDS_MAX)
+        url = URL(self._origin + target, encoded=True)
+        try:
+            response = await self._session.request(
+                method, url, headers=list(headers), data=data, timeout=timeout, allow_redirects=False
+            )
+        except (aiohttp.ClientError, OSError) as error:
+            raise unavailable(self.url, error, seconds_max or CONNECT_SECONDS_MAX) from error
+        async with response:
+            yield response
+
+    async def upgrade(
+        self, method: str, target: str, headers: Iterable[tuple[str, str]], body: bytes
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Sends a request after which the connection stops being HTTP. The caller reads the response.
+
+        An HTTP client cannot do it: it reads beyond the response's header and loses those bytes.
+        """
+        loop = asyncio.get_running_loop()
+        reader = _LastingReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        server = URL(self._origin)
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+                transport, _ = await (
+                    loop.create_connection(lambda: protocol, server.host or "", server.port or 0)
+                    if self._path is None
+                    else loop.create_unix_connection(lambda: protocol, str(self._path))
+                )
+        except OSError as error:
+            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+        lines = [
+            f"{method} {target} HTTP/1.1",
+            "Host: docker",
+            *(f"{name}: {value}" for name, value in headers),
+        ]
+        if method != "GET":
+            lines.append(f"Content-Length: {len(body)}")
+        transport.write("\r\n".join([*lines, "\r\n"]).encode("utf-8", "surrogateescape") + body)
+        return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+
+    async def close(self) -> None:
+        await self._session.close()
+
+
+class _LastingReader(asyncio.StreamReader):
+    """Keeps the data received so far when the connection ends with an error.
+
+    That happens when the engine closes the connection without having read all input.
+    """
+
+    def set_exception(self, exc: Exception) -> None:
+        self.feed_eof()
+
+
+def message_of(body: bytes) -> str:
+    """The message in the engine's JSON for an error, or the whole text if it is not such JSON."""
+    try:
+        return str(json.loads(body)["message"])
+    except (ValueError, KeyError, TypeError):
+        return body.decode(errors="replace").strip()
+
+
+async def documents(answer: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
+    """The JSON objects of a stream as they come: one a line, of any length."""
+    unfinished = b""
+    async for chunk in answer.content.iter_any():
+        *lines, unfinished = (unfinished + chunk).split(b"\n")
+        for line in filter(bytes.strip, lines):
+            yield json.loads(line)
+
+
+async def agreed_version(url: str) -> Version:
+    """The API version to use with the engine. Raises EngineUnavailable, or EngineUnusable with advice."""
+    oldest, newest = await spoken_versions(url)
+    if newest < API_VERSION_MIN:
+        raise EngineUnusable(
+            f"the Docker Engine at {url} speaks API {written(newest)}; {written(API_VERSION_MIN)} or newer "
+            "is required: install Docker Engine 20.10 or newer"
+        )
+    return min(newest, max(oldest, API_VERSION_MAX))
+
+
+async def spoken_versions(url: str) -> SpokenVersions:
+    """The API versions that the engine supports. Raises EngineUnavailable."""
+    connection = Connection(url)
+    try:
+        # Without a version in the path, since any may be refused.
+        async with connection.request("GET", "/version", seconds_max=ASK_SECONDS_MAX) as answer:
+            text = await answer.text(errors="replace")
+    except (aiohttp.ClientError, OSError) as error:
+        raise unavailable(url, error, ASK_SECONDS_MAX) from error
+    finally:
+        await connection.close()
+    if answer.status != 200:
+        words = " ".join((text or answer.reason or "").split())[:_REFUSAL_LENGTH_MAX]
+        raise EngineUnavailable(f"the Docker Engine at {url} answers with an error: {words}")
+    if answer.headers.get("Server", "").startswith("Swarmlet/"):
+        raise EngineUnusable(
+            f"the server at {url} is a swarmlet daemon, not a Docker Engine; unset DOCKER_HOST, "
+            "or name the engine's address with --docker-host"
+        )
+    try:
+        said: dict[str, Any] = json.loads(text)
+        oldest = said.get("MinAPIVersion") or written(API_VERSION_MIN)
+        return SpokenVersions(_numbers(oldest), _numbers(said["ApiVersion"]))
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise EngineUnusable(
+            f"the server at {url} is not a Docker Engine; name its address with --docker-host"
+        ) from error
+
+
+def unavailable(url: str, error: Exception, waited_seconds: float) -> EngineUnavailable:
+    """The error for the user when a request got no answer."""
+    causes = list(_causes(error))
+    if any(isinstance(cause, PermissionError) for cause in causes):
+        return EngineUnusable(
+            f"the Docker Engine at {url} refuses this user: permission denied on its socket; "
+            + _how_to_enter(url)
+        )
+    if any(isinstance(cause, TimeoutError) for cause in causes):
+        return EngineUnavailable(f"the Docker Engine at {url} did not answer within {waited_seconds:.0f} s")
+    return EngineUnavailable(
+        f"Cannot connect to the Docker daemon at {url}. Is the docker daemon running? ({innermost(error)})"
+    )
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _how_to_enter(url: str) -> str:
+    path = socket_path(url)
+    try:
+        group = grp.getgrgid(path.stat().st_gid).gr_name if path is not None else ""
+    except (OSError, KeyError):
+        group = ""
+    if group in ("", "root"):
+        return "run the swarmlet daemon as root"
+    return f"run the swarmlet daemon as root, or add its user to the group {group} and start it again"
+
+
+def _numbers(version: str) -> Version:
+    major, minor = version.split(".")
+    return int(major), int(minor)
+
+
+def written(version: Version) -> str:
+    return "{}.{}".format(*version)

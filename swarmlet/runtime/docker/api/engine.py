@@ -1,0 +1,297 @@
+"""One Docker Engine, for the event loop: calls of the `docker` package in threads, events, logs, attachments.
+
+Called by the docker runtime only. Knows containers and errors of the engine; knows nothing of tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
+from typing import Any, Concatenate, Final, ParamSpec
+from urllib.parse import urlencode
+
+import aiohttp
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.registry import credentials
+from swarmlet.runtime.base import LogRecord
+from swarmlet.runtime.docker.api.client import Client, pull_image
+from swarmlet.runtime.docker.api.connection import (
+    CONNECT_SECONDS_MAX,
+    Connection,
+    EngineRefused,
+    EngineUnavailable,
+    Version,
+    agreed_version,
+    documents,
+    message_of,
+    unavailable,
+    written,
+)
+from swarmlet.runtime.docker.api.logs import framed_records, terminal_records, whole_lines
+from swarmlet.runtime.engine_address import engine_url
+from swarmlet.util.task_set import cancel
+
+CALLS_MAX: Final = 8
+"""How many run at once, each in a thread; the others wait."""
+LONG_CALLS_MAX: Final = 16
+PULLS_MAX: Final = 32
+CALL_SECONDS_MAX: Final = 120.0
+LONG_CALL_SECONDS_MAX: Final = 3600.0
+"""The timeout for slow requests, and between two progress messages of a pull."""
+_RECONNECT_SECONDS = 0.2
+_RECONNECT_SECONDS_MAX = 5.0
+_REASON_BYTES_MAX = 4096
+
+Json = Mapping[str, Any]
+P = ParamSpec("P")
+Method = Callable[Concatenate[APIClient, P], Any]
+"""Of the package's client, such as `APIClient.start`, or a function that takes the client."""
+_log = structlog.get_logger(__name__)
+
+
+class Engine:
+    """One engine. `connected` (True, or False when it has gone) and `event` are called on the event loop.
+
+    Calls raise EngineUnavailable when the engine does not answer, and EngineRefused. A call that is
+    cancelled closes its connection and frees its thread.
+    """
+
+    def __init__(
+        self,
+        url: str | None,
+        *,
+        labels: Mapping[str, str],
+        event: Callable[[Json], None] = lambda _: None,
+        connected: Callable[[bool], None] = lambda _: None,
+    ) -> None:
+        """`labels` select the containers that are listed, and whose events are wanted."""
+        self.url = engine_url(url)
+        self._labels = [f"{name}={value}" for name, value in labels.items()]
+        self._event = event
+        self._connected = connected
+        self._streams = Connection(self.url)
+        self._version: Version | None = None
+        self._calls = ThreadPoolExecutor(CALLS_MAX, "engine")
+        self._long_calls = ThreadPoolExecutor(LONG_CALLS_MAX, "engine-long")
+        self._pulls = ThreadPoolExecutor(PULLS_MAX, "engine-pull")
+        self._clients: set[Client] = set()
+        """Of the calls that run or wait."""
+        self._is_closed = False
+        self._reading_events: asyncio.Task[None] | None = None
+        self._has_events = asyncio.Event()
+
+    async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+        """The method's result: `await engine.call(APIClient.kill, container_id, "SIGTERM")`."""
+        return await self._run(self._calls, CALL_SECONDS_MAX, lambda api: method(api, *args, **options))
+
+    async def call_long(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+        """Like `call`, for requests that may take minutes: no other call waits for them."""
+        return await self._run(
+            self._long_calls, LONG_CALL_SECONDS_MAX, lambda api: method(api, *args, **options)
+        )
+
+    async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
+        """Like `call_long`, but ignores that the object is gone, or that the same is already being done."""
+        try:
+            await self.call_long(method, *args, **options)
+        except EngineRefused as error:
+            if error.status not in (404, 409):
+                raise
+
+    async def version(self) -> Version:
+        """The version of the API that both sides support."""
+        if self._version is None:
+            self._version = await agreed_version(self.url)
+        return self._version
+
+    async def watch(self) -> None:
+        """Starts the stream of events, which reconnects by itself. Returns once it is connected."""
+        if self._reading_events is None:
+            self._reading_events = asyncio.create_task(self._read_events())
+        while not self._has_events.is_set():
+            await self.call(APIClient.version)  # raises if the engine cannot be reached
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_events.wait(), 1.0)
+
+    async def events(self, filters: Mapping[str, list[str]]) -> AsyncGenerator[Json | None, None]:
+        """Yields None once connected, then the events that pass the filters, until the engine stops."""
+        async with self._stream("/events", {"filters": json.dumps(filters)}) as response:
+            yield None
+            async for event in documents(response):
+                yield event
+
+    async def containers(self) -> list[Json]:
+        """Every container with our labels, running or not, in the engine's short form."""
+        return list(await self.call(APIClient.containers, all=True, filters={"label": self._labels}))
+
+    async def inspect(self, container: str) -> Json | None:
+        """None when there is no such container. Takes a name or an id."""
+        return await self.find(APIClient.inspect_container, container)
+
+    async def find(self, inspect: Callable[[APIClient, str], Any], name: str) -> Json | None:
+        """The result of a method such as `APIClient.inspect_image`; None if there is no such object."""
+        try:
+            found: Json = await self.call(inspect, name)
+        except EngineRefused as error:
+            if error.status != 404:
+                raise
+            return None
+        return found
+
+    async def pull(self, image: str, auth: bytes, progressed: Callable[[], None] = lambda: None) -> None:
+        """Also raises EngineRefused with the registry's error. `progressed` is called in another thread."""
+        config = credentials.decode_stored(auth)
+        if auth and not config:
+            _log.warning("registry credentials of a service are malformed and not used")
+        await self._run(
+            self._pulls, LONG_CALL_SECONDS_MAX, lambda api: pull_image(api, image, config, progressed)
+        )
+
+    async def logs(
+        self, container: str, options: pb.LogOptions, *, tty: bool
+    ) -> AsyncGenerator[LogRecord, None]:
+        """Lines with the engine's times. The log also ends, without an error, when the connection breaks."""
+
+        async def read(asked: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
+            async with self._stream(f"/containers/{container}/logs", _log_parameters(asked)) as answer:
+                records = terminal_records if tty else framed_records
+                try:
+                    async for record in records(answer.content, with_details=asked.details):
+                        yield record
+                except (aiohttp.ClientError, OSError) as error:
+                    _log.debug("a log ended early", container=container, error=str(error))
+
+        async with aclosing(read(await whole_lines(options, read))) as records:
+            async for record in records:
+                yield record
+
+    async def hijack(self, path: str, body: Json) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """A request whose connection then carries a container's own streams."""
+        target = f"/v{written(await self.version())}{path}"
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": "application/json"}
+        reader, writer = await self._streams.upgrade(
+            "POST", target, headers.items(), json.dumps(body).encode()
+        )
+        with ExitStack() as unless_taken:
+            unless_taken.callback(writer.close)
+            try:
+                answer = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
+            except (OSError, EOFError, asyncio.LimitOverrunError) as error:
+                raise unavailable(self.url, error, CALL_SECONDS_MAX) from error
+            status = int(answer[0].split()[1])
+            if status not in (101, 200):
+                raise EngineRefused(status, await _refused(reader, answer))
+            unless_taken.pop_all()
+        return reader, writer
+
+    async def close(self) -> None:
+        self._is_closed = True
+        for client in self._clients:
+            client.abort()
+        for threads in (self._calls, self._long_calls, self._pulls):
+            threads.shutdown(wait=False)
+        await cancel(self._reading_events)
+        await self._streams.close()
+
+    async def _run(
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+    ) -> Any:
+        try:
+            return await self._run_once(threads, timeout_seconds, work)
+        except EngineRefused as error:
+            if error.status != 400 or "client version" not in str(error):
+                raise
+        # The engine was replaced by one with other API versions.
+        self._version = None
+        return await self._run_once(threads, timeout_seconds, work)
+
+    async def _run_once(
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+    ) -> Any:
+        client = Client(self.url, await self.version(), timeout_seconds)
+        if self._is_closed:
+            raise EngineUnavailable(f"the connection to the Docker Engine at {self.url} is closed")
+
+        def run() -> Any:
+            with client.operation() as api:
+                return work(api)
+
+        self._clients.add(client)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(threads, run)
+        finally:
+            self._clients.discard(client)
+            client.abort()
+
+    @asynccontextmanager
+    async def _stream(
+        self, path: str, parameters: Mapping[str, str | int]
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Yields a response that may last, and so must not take a thread."""
+        target = f"/v{written(await self.version())}{path}?{urlencode(parameters)}"
+        try:
+            async with self._streams.request("GET", target) as response:
+                if not response.ok:
+                    raise EngineRefused(
+                        response.status, message_of(await response.read()) or str(response.reason)
+                    )
+                yield response
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+
+    async def _read_events(self) -> None:
+        loop = asyncio.get_running_loop()
+        pause_seconds = _RECONNECT_SECONDS
+        kinds = ["create", "start", "kill", "die", "destroy", "health_status"]
+        filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
+        while True:
+            try:
+                async with self._stream("/events", {"filters": filters}) as answer:
+                    pause_seconds = _RECONNECT_SECONDS
+                    self._has_events.set()
+                    # Called by the loop, so that an exception in them does not end the stream.
+                    loop.call_soon(self._connected, True)
+                    try:
+                        async for event in documents(answer):
+                            loop.call_soon(self._event, event)
+                    finally:
+                        loop.call_soon(self._connected, False)
+            except SwarmletError as error:
+                _log.warning("no events from the engine", url=self.url, error=str(error))
+            # The engine may come back with another version.
+            self._version = None
+            await asyncio.sleep(pause_seconds)
+            pause_seconds = min(2 * pause_seconds, _RECONNECT_SECONDS_MAX)
+
+
+def _log_parameters(options: pb.LogOptions) -> dict[str, str | int]:
+    both = options.stdout == options.stderr
+    parameters: dict[str, str | int] = {
+        "stdout": int(options.stdout or both),
+        "stderr": int(options.stderr or both),
+        "follow": int(options.follow),
+        "timestamps": 1,
+        "tail": "all" if options.tail < 0 else options.tail,
+        "details": int(options.details),
+    }
+    if options.HasField("since"):
+        parameters["since"] = f"{options.since.seconds}.{options.since.nanos:09}"
+    return parameters
+
+
+async def _refused(reader: asyncio.StreamReader, head: list[bytes]) -> str:
+    """The engine's error message, read from the body that follows `head`."""
+    lengths = [line.partition(b":")[2] for line in head if line.lower().startswith(b"content-length:")]
+    length = min(int(lengths[0]), _REASON_BYTES_MAX) if lengths else _REASON_BYTES_MAX
+    said = b""
+    with suppress(OSError, EOFError, TimeoutError):
+        async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            said = await (reader.readexactly(length) if lengths else reader.read(length))
+    return message_of(said) or head[0].decode(errors="replace")

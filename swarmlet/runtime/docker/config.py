@@ -1,0 +1,274 @@
+"""Translates a task's spec into the body of the engine's `POST /containers/create`.
+
+Called by the docker runtime. Pure: no engine, no files. Names, labels and defaults are Docker
+swarm's, so that tools that inspect containers find what they expect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from swarmlet.api import docker_json as dockerjson
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.tasktemplates import container_name, expand_container_spec
+from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
+from swarmlet.runtime.environment import task_variables
+from swarmlet.runtime.task_files import TaskFile
+
+OWNER_LABEL: Final = "io.swarmlet.owner"
+SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
+TASK_ID_LABEL: Final = "com.docker.swarm.task.id"
+
+Json = dict[str, Any]
+
+
+def container_config(
+    task: pb.Task,
+    resources: TaskResources,
+    *,
+    owner: str,
+    files: Sequence[TaskFile],
+    with_labels: bool = False,
+) -> Json:
+    """The body that creates the container of `task`. Raises TaskRejected for what no engine can do.
+
+    `files` are the task's secrets and configs on this host, bound read-only to their targets. `with_labels`
+    has the engine label them: with SELinux, containers read nothing else.
+    """
+    with rejected_if_invalid():
+        spec = expand_container_spec(task.spec.container_spec, resources.template_context(task))
+    if not spec.image:
+        raise TaskRejected("the task names no image")
+    config: Json = {
+        "Image": spec.image,
+        "Env": _environment(task_variables(task, resources), spec.env),
+        "Labels": {**spec.labels, **system_labels(task, owner)},
+        "HostConfig": _host_config(task, spec) | _bound(spec, files, with_labels=with_labels),
+        "ExposedPorts": {_port(port): {} for port in _ports(task)},
+    }
+    optional: Json = {
+        "Entrypoint": list(spec.command),
+        "Cmd": list(spec.args),
+        "WorkingDir": spec.dir,
+        "User": spec.user,
+        "Hostname": spec.hostname,
+        "Tty": spec.tty,
+        "OpenStdin": spec.open_stdin,
+        "StopSignal": spec.stop_signal,
+    }
+    config.update((name, value) for name, value in optional.items() if value)
+    if spec.HasField("stop_grace_period_ns"):
+        # In whole seconds, rounded up. For stops by the engine itself, as with `docker stop`.
+        config["StopTimeout"] = -(-spec.stop_grace_period_ns // 10**9)
+    if spec.HasField("healthcheck"):
+        config["Healthcheck"] = dockerjson.to_docker(spec.healthcheck)
+    return config
+
+
+def _environment(ours: Mapping[str, str], users: Sequence[str]) -> list[str]:
+    named = {entry.partition("=")[0] for entry in users}
+    return [*(f"{name}={value}" for name, value in ours.items() if name not in named), *users]
+
+
+def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
+    """Docker swarm's labels and our own. A user's labels never replace them."""
+    return {
+        "com.docker.swarm.task": "",
+        TASK_ID_LABEL: task.id,
+        "com.docker.swarm.task.name": container_name(task),
+        "com.docker.swarm.node.id": task.node_id,
+        SERVICE_ID_LABEL: task.service_id,
+        "com.docker.swarm.service.name": task.service_name,
+        OWNER_LABEL: owner,
+    }
+
+
+def endpoint_addresses(
+    task: pb.Task, inspected: Mapping[str, Any], host_address: str | None = None
+) -> list[pb.EndpointAddress]:
+    """The addresses on this host for the ingress ports of an inspected, running container.
+
+    `host_address` is used instead of the inspected address; empty if this host cannot reach the
+    container.
+    """
+    address = _address(inspected) if host_address is None else host_address
+    if not address:
+        return []
+    targets = {(p.protocol, p.target_port) for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_INGRESS}
+    return [
+        pb.EndpointAddress(protocol=protocol, target_port=port, address=address, port=port)
+        for protocol, port in sorted(targets)
+    ]
+
+
+def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | None:
+    """The host-mode ports as the engine published them, with the number that it chose if none was given."""
+    published = inspected.get("NetworkSettings", {}).get("Ports") or {}
+    wanted = [port for port in _ports(task) if port.publish_mode == pb.PUBLISH_MODE_HOST]
+    # Several may lead to one port of the container: each is reported with a number of its own.
+    taken = {(_port(port), port.published_port) for port in wanted}
+    ports = []
+    for port in wanted:
+        numbers = [int(binding["HostPort"]) for binding in published.get(_port(port)) or []]
+        if not port.published_port:
+            numbers = [number for number in numbers if (_port(port), number) not in taken]
+        elif port.published_port in numbers:
+            numbers = [port.published_port]
+        else:
+            numbers = []
+        if numbers:
+            taken.add((_port(port), numbers[0]))
+            found = pb.PortConfig()
+            found.CopyFrom(port)
+            found.published_port = numbers[0]
+            ports.append(found)
+    return pb.PortStatus(ports=ports) if ports else None
+
+
+def _port_bindings(task: pb.Task) -> Json:
+    bindings: dict[str, list[Json]] = {}
+    for port in _ports(task):
+        if port.publish_mode == pb.PUBLISH_MODE_HOST:
+            bindings.setdefault(_port(port), []).append(_binding(port))
+    return bindings
+
+
+def _binding(port: pb.PortConfig) -> Json:
+    binding = {"HostPort": str(port.published_port) if port.published_port else ""}
+    return binding | ({"HostIp": port.host_ip} if port.host_ip else {})
+
+
+def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bool) -> Json:
+    """The spec's mounts, and the files."""
+    # Only the older form of a mount can ask for a label; it cannot name a path with a colon.
+    labelled = [file for file in files if with_labels and ":" not in str(file.target)]
+    mounts = [dockerjson.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
+    mounts += [
+        {"Type": "bind", "Source": str(file.path), "Target": str(file.target), "ReadOnly": True}
+        for file in files
+        if file not in labelled
+    ]
+    bound: Json = {"Mounts": mounts}
+    # In the older form, since engines before 27 ignore the options of the newer one.
+    if tmpfs := {mount.target: _tmpfs_options(mount) for mount in spec.mounts if _has_tmpfs_options(mount)}:
+        bound["Tmpfs"] = tmpfs
+    if labelled:
+        bound["Binds"] = [f"{file.path}:{file.target}:ro,z" for file in labelled]
+    return bound
+
+
+def _has_tmpfs_options(mount: pb.Mount) -> bool:
+    return mount.type == pb.MOUNT_TYPE_TMPFS and bool(mount.tmpfs_options.options)
+
+
+def _tmpfs_options(mount: pb.Mount) -> str:
+    tmpfs = mount.tmpfs_options
+    options = ["=".join(option.words) for option in tmpfs.options]
+    options += ["ro"] if mount.read_only else []
+    options += [f"size={tmpfs.size_bytes}"] if tmpfs.size_bytes else []
+    options += [f"mode={tmpfs.mode:o}"] if tmpfs.mode else []
+    return ",".join(options)
+
+
+def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:
+    limits, privileges = task.spec.resources.limits, spec.privileges
+    config: Json = {
+        # We restart by a new task; an engine that restarted this one would run it twice.
+        "RestartPolicy": {"Name": "no"},
+        "PortBindings": _port_bindings(task),
+    }
+    optional: Json = {
+        "NanoCpus": limits.nano_cpus,
+        "Memory": limits.memory_bytes,
+        "PidsLimit": limits.pids,
+        "MemorySwap": _memory_and_swap(task.spec.resources),
+        "GroupAdd": list(spec.groups),
+        "ReadonlyRootfs": spec.read_only,
+        "CapAdd": list(spec.capability_add),
+        "CapDrop": list(spec.capability_drop),
+        "Sysctls": dict(spec.sysctls),
+        "Ulimits": [dockerjson.to_docker(ulimit) for ulimit in spec.ulimits],
+        "OomScoreAdj": spec.oom_score_adj,
+        "Isolation": spec.isolation,
+        "Dns": list(spec.dns_config.nameservers),
+        "DnsSearch": list(spec.dns_config.search),
+        "DnsOptions": list(spec.dns_config.options),
+        "ExtraHosts": [host for line in spec.hosts for host in _extra_hosts(line)],
+        "SecurityOpt": _security_options(privileges),
+        "Privileged": privileges.privileged,
+        "Devices": [dockerjson.to_docker(device) for device in privileges.devices],
+        "DeviceRequests": [_device_request(request) for request in privileges.device_requests],
+    }
+    config.update((name, value) for name, value in optional.items() if value)
+    if spec.HasField("init"):
+        config["Init"] = spec.init
+    if task.spec.resources.HasField("memory_swappiness"):
+        config["MemorySwappiness"] = task.spec.resources.memory_swappiness
+    if privileges.unconfined_system_paths:
+        config["MaskedPaths"] = config["ReadonlyPaths"] = []
+    log_driver = task.spec.log_driver
+    if log_driver.name or log_driver.options:
+        # Without a name, the options are for the engine's default driver.
+        config["LogConfig"] = {"Type": log_driver.name, "Config": dict(log_driver.options)}
+    return config
+
+
+def _ports(task: pb.Task) -> Sequence[pb.PortConfig]:
+    return task.endpoint.ports or task.endpoint.spec.ports
+
+
+def _port(port: pb.PortConfig) -> str:
+    return f"{port.target_port}/{word_of(pb.PortProtocol, port.protocol)}"
+
+
+def _extra_hosts(line: str) -> list[str]:
+    """The service API has the form of /etc/hosts, the container API HOST:IP."""
+    words = line.split()
+    if len(words) < 2:
+        raise TaskRejected(f"invalid host entry {line!r}: write IP HOST [ALIAS...]")
+    return [f"{name}:{words[0]}" for name in words[1:]]
+
+
+def _memory_and_swap(resources: pb.ResourceRequirements) -> int:
+    """The engine's limit is for memory and swap together; 0 leaves it to the engine."""
+    if not resources.HasField("swap_bytes") or not resources.limits.memory_bytes:
+        return 0
+    return -1 if resources.swap_bytes == -1 else resources.limits.memory_bytes + resources.swap_bytes
+
+
+def _device_request(request: pb.DeviceRequest) -> Json:
+    # The engine takes alternative sets of capabilities; a service names one set.
+    return dockerjson.to_docker(request) | {"Capabilities": [list(request.capabilities)]}
+
+
+def _security_options(privileges: pb.Privileges) -> list[str]:
+    options = []
+    if privileges.no_new_privileges:
+        options.append("no-new-privileges")
+    if privileges.seccomp.mode == "unconfined":
+        options.append("seccomp=unconfined")
+    elif privileges.seccomp.mode == "custom":
+        options.append("seccomp=" + privileges.seccomp.profile.decode(errors="replace"))
+    if privileges.apparmor.mode == "disabled":
+        options.append("apparmor=unconfined")
+    elif privileges.apparmor.mode == "custom":
+        options.append(f"apparmor={privileges.apparmor.profile}")
+    selinux = privileges.selinux_context
+    if selinux.disable:
+        options.append("label=disable")
+    for name in ("user", "role", "type", "level"):
+        if value := getattr(selinux, name):
+            options.append(f"label={name}:{value}")
+    return options
+
+
+def _address(inspected: Mapping[str, Any]) -> str:
+    settings = inspected.get("NetworkSettings", {})
+    if settings.get("IPAddress"):
+        return str(settings["IPAddress"])
+    for network in (settings.get("Networks") or {}).values():
+        if network.get("IPAddress"):
+            return str(network["IPAddress"])
+    return ""

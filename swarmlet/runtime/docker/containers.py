@@ -1,0 +1,280 @@
+"""The containers of this node's tasks: their known state, shared by their controllers.
+
+The state comes from the engine's events; after every reconnect each watched container is inspected
+again, so that no change is missed. Nothing is polled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.cleanup import ImageCleanup
+from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.disk import EngineDisk
+from swarmlet.runtime.docker.images import Images
+from swarmlet.runtime.docker.info import Confinement, confinement_of
+from swarmlet.runtime.docker.log_limit import LogLimit
+from swarmlet.runtime.docker.networks import EngineNetworks
+from swarmlet.runtime.docker.socket import ApiSockets
+from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.util.task_set import Background
+
+_log = structlog.get_logger(__name__)
+_VANISHED_EXIT_CODE = 137
+_ALIVE = ("running", "paused")
+_RETRY_SECONDS = 5.0
+_UNSURE_MAX = 10_000
+
+
+@dataclass
+class Container(Life):
+    id: str
+    inspected: Mapping[str, Any] = field(default_factory=dict)
+    host_address: str | None = None
+    """The address for this host, empty if there is none; None: an address on one of its networks."""
+    may_run: bool = True
+    """False before the task's start and after its end: if it is started then, it is stopped again."""
+    gone: asyncio.Event = field(default_factory=asyncio.Event)
+    """The engine no longer has the container."""
+    signals: set[int] = field(default_factory=set)
+    """Those that the engine has sent to it, by its events."""
+    is_watched: bool = False
+    """Whether the engine's events have come without a gap since it was last known not to have ended."""
+
+    @property
+    def pid(self) -> int:
+        return 0 if self.ended.is_set() else int(self.inspected.get("State", {}).get("Pid", 0))
+
+    @property
+    def is_running(self) -> bool:
+        return not self.ended.is_set() and bool(self.inspected.get("State", {}).get("Running"))
+
+    def saw(self, inspected: Mapping[str, Any] | None) -> None:
+        """Updates the state from the engine's description; None: the container no longer exists."""
+        if inspected is None:
+            self.vanished()
+            return
+        state, before = inspected["State"], self.inspected.get("State", {})
+        self.inspected = inspected
+        if before.get("Running") and state["Running"] and before.get("StartedAt") != state.get("StartedAt"):
+            # It was restarted by hand, and the event of its end was missed: for the task it has ended.
+            self.end(_VANISHED_EXIT_CODE)
+        if state.get("Health"):
+            self.became(state["Health"]["Status"])
+        if state["Status"] in ("exited", "dead"):
+            self.end(int(state["ExitCode"]))
+        elif not self.ended.is_set():
+            self.is_watched = True
+
+    def vanished(self) -> None:
+        self.end(_VANISHED_EXIT_CODE)
+        self.gone.set()
+
+
+class Containers:
+    """The containers of `owner`, this node, on the engine, by task. All methods on one event loop."""
+
+    def __init__(self, url: str | None, *, owner: str) -> None:
+        self.owner = owner
+        self.api_sockets: ApiSockets | None = None
+        """None: mounts of the engine's socket stay as they are."""
+        self.engine_changed: Callable[[], None] = lambda: None
+        """Called when the engine is lost, and when it, or another version of it, is back."""
+        self.engine = Engine(
+            url, labels={OWNER_LABEL: owner}, event=self._on_event, connected=self._on_connected
+        )
+        self.networks = EngineNetworks(self.engine, owner)
+        self.files = TaskFiles(owner)
+        self.images = Images(self.engine)
+        self.disk = EngineDisk(self._described)
+        self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)
+        self.log_limit = LogLimit(self.engine, owner)
+        self._containers: dict[str, Container] = {}
+        self._info: Mapping[str, Any] | None = None
+        """The engine's last description."""
+        # Tasks whose container the engine may still create, because its answer was lost; True: to be removed.
+        self._unsure: dict[str, bool] = {}
+        self._background = Background()
+        self._listing = asyncio.Lock()
+        self._listed = False
+        self._refreshing: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        await self._background.cancel()
+        await self.engine.close()
+
+    async def ready(self) -> None:
+        """Returns when events arrive and a predecessor's containers are known."""
+        async with self._listing:
+            await self.engine.watch()
+            if self._listed:
+                return
+            for entry in await self.engine.containers():
+                task_id = entry["Labels"].get(TASK_ID_LABEL)
+                if task_id:
+                    self._containers.setdefault(task_id, Container(entry["Id"]))
+            self._listed = True
+
+    async def confinement(self) -> Confinement:
+        """The restrictions from the engine's last description. Raises EngineUnavailable."""
+        return confinement_of(await self._described())
+
+    async def hosts_file(self, container: Container) -> Path:
+        """Where the engine writes the container's /etc/hosts when it starts. Raises EngineUnavailable."""
+        return Path((await self._described()).get("DockerRootDir", ""), "containers", container.id, "hosts")
+
+    async def _described(self) -> Mapping[str, Any]:
+        if self._info is None:
+            self._info = await self.engine.call(APIClient.info)
+        return self._info
+
+    def container(self, task_id: str) -> Container | None:
+        return self._containers.get(task_id)
+
+    def keep(self, task_id: str, container_id: str) -> Container:
+        return self._containers.setdefault(task_id, Container(container_id))
+
+    def unsure(self, task_id: str) -> None:
+        """Records that the engine may or may not have created the task's container."""
+        self._unsure[task_id] = False
+        if len(self._unsure) > _UNSURE_MAX:
+            del self._unsure[next(iter(self._unsure))]
+
+    async def remove(self, task_id: str) -> None:
+        """Kills and removes the container, with its anonymous volumes and its files."""
+        if task_id in self._unsure:
+            await self._find_unsure()
+            if task_id in self._unsure:
+                self._unsure[task_id] = True
+        container = self._containers.get(task_id)
+        if container is not None and not container.gone.is_set():
+            await self.engine.call_unless_done(APIClient.remove_container, container.id, force=True, v=True)
+            container.vanished()
+        await asyncio.to_thread(self.files.remove, task_id)
+        self._containers.pop(task_id, None)
+        self.cleanup.ended_tasks.discard(task_id)
+
+    async def end_for_good(self, container: Container) -> None:
+        """Kills the container if it runs, and bars later starts. Raises EngineUnavailable, EngineRefused."""
+        container.may_run = False
+        if not container.gone.is_set():
+            # Without a grace period: the container was only just restarted, and the task's replacement waits.
+            await self.engine.call_unless_done(APIClient.stop, container.id, timeout=0)
+
+    async def _find_unsure(self) -> None:
+        """Adds containers that were created although the engine's answer was lost."""
+        if self._unsure:
+            for entry in await self.engine.containers():
+                self._appeared(entry["Labels"].get(TASK_ID_LABEL, ""), entry["Id"])
+
+    def _appeared(self, task_id: str, container_id: str) -> None:
+        is_unwanted = self._unsure.pop(task_id, None)
+        if is_unwanted is None:
+            return
+        self.keep(task_id, container_id)
+        if is_unwanted:
+            self._background.begin(self._remove_late(task_id))
+
+    async def _remove_late(self, task_id: str) -> None:
+        try:
+            await self.remove(task_id)
+        except SwarmletError as error:
+            _log.warning(
+                "cannot remove a container that was created too late", task=task_id, error=str(error)
+            )
+            self._containers.pop(task_id, None)
+            self._unsure[task_id] = True
+
+    def _on_event(self, event: Mapping[str, Any]) -> None:
+        attributes = event["Actor"]["Attributes"]
+        if event["Action"] == "create":
+            self._appeared(attributes.get(TASK_ID_LABEL, ""), event["Actor"]["ID"])
+            return
+        container = self._containers.get(attributes.get(TASK_ID_LABEL, ""))
+        if container is None or container.id != event["Actor"]["ID"]:
+            return
+        action = str(event["Action"])
+        if action == "start":
+            self._started(container)
+        elif action == "kill" and not container.ended.is_set():
+            container.signals.add(int(attributes.get("signal", 0)))
+        elif action == "die":
+            container.is_watched |= not container.ended.is_set()
+            container.end(int(attributes.get("exitCode", _VANISHED_EXIT_CODE)))
+        elif action == "destroy":
+            container.vanished()
+        elif action.startswith("health_status: "):
+            container.became(action.removeprefix("health_status: "))
+
+    def _started(self, container: Container) -> None:
+        if container.may_run and not container.ended.is_set():
+            return
+        _log.warning(
+            "stopping a container that was started by hand though its task must not run", id=container.id
+        )
+        self._background.begin(self._stop_at_last(container))
+
+    async def _stop_at_last(self, container: Container) -> None:
+        while True:
+            try:
+                await self.end_for_good(container)
+                return
+            except SwarmletError as error:
+                _log.warning("cannot stop a container that must not run, trying again", error=str(error))
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def _on_connected(self, is_there: bool) -> None:
+        self.engine_changed()
+        self.log_limit.engine_changed()
+        for container in self._containers.values():
+            container.is_watched &= container.ended.is_set()
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+        if is_there:
+            self._refreshing = self._background.begin(self._refresh())
+
+    async def _refresh(self) -> None:
+        """Inspects the containers that run, and stops those that should not: events may have been missed."""
+        living = [container for container in self._containers.values() if not container.ended.is_set()]
+        unseen = await self._look_at(living)
+        try:
+            for entry in await self.engine.containers():
+                known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
+                if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
+                    self._started(known)
+            await self._find_unsure()
+        except SwarmletError as error:
+            _log.warning("cannot list containers after reconnecting to the engine", error=str(error))
+        while unseen:
+            await asyncio.sleep(_RETRY_SECONDS)
+            unseen = await self._look_at(unseen)
+
+    async def _look_at(self, containers: Sequence[Container]) -> list[Container]:
+        """Updates their state. Returns those that the engine cannot inspect now; that may be just one."""
+
+        async def look(container: Container) -> str:
+            try:
+                container.saw(await self.engine.inspect(container.id))
+            except SwarmletError as error:
+                return str(error)
+            return ""
+
+        errors = await asyncio.gather(*map(look, containers))
+        unseen = [container for container, error in zip(containers, errors, strict=True) if error]
+        if unseen:
+            _log.warning(
+                "cannot inspect containers after reconnecting to the engine",
+                ids=[container.id for container in unseen],
+                error=next(filter(None, errors)),
+            )
+        return [container for container in unseen if not container.ended.is_set()]

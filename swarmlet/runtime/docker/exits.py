@@ -1,0 +1,95 @@
+"""Why a container has ended or is unhealthy, as far as its engine knows.
+
+An exit code alone does not tell: a server that the engine stops exits with 0, like a job that is done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from contextlib import suppress
+from datetime import datetime
+
+from docker import APIClient
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime import procfs
+from swarmlet.runtime.base import TaskFailed, TaskInterrupted
+from swarmlet.runtime.container_state import HOST_SHUTDOWN, OUT_OF_MEMORY, exit_message
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.containers import Container
+
+_DETAILS_TIMEOUT_SECONDS = 2.0
+"""The task's replacement waits meanwhile."""
+_POWER_LOSS = "ended when its node lost power or crashed"
+_SIGRTMIN = 34
+
+
+async def raise_for_end(engine: Engine, container: Container) -> None:
+    """Returns if the container has exited with 0 by itself. Raises TaskFailed, and the engine's errors."""
+    code = container.exit_code or 0
+    if not container.is_watched and (
+        reason := await _restart_since(engine, container.inspected.get("State", {}))
+    ):
+        # After a power loss the engine makes up an exit code.
+        raise TaskInterrupted(exit_message(0 if reason == _POWER_LOSS else code, reason), code)
+    if _stop_signal(container) in container.signals:
+        raise TaskInterrupted(exit_message(code, "stopped by its engine, or with `docker stop`"), code)
+    if code:
+        is_killed = (await _state(engine, container)).get("OOMKilled")
+        raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
+
+
+async def health_output(engine: Engine, container: Container) -> str:
+    """What the last health check that failed has written."""
+    log = ((await _state(engine, container)).get("Health") or {}).get("Log") or ()
+    return next((str(check.get("Output", "")) for check in reversed(log) if check.get("ExitCode")), "")
+
+
+async def _state(engine: Engine, container: Container) -> Json:
+    """Empty if the engine does not respond at once."""
+    with suppress(SwarmletError, TimeoutError):
+        async with asyncio.timeout(_DETAILS_TIMEOUT_SECONDS):
+            return dict((await engine.inspect(container.id) or {}).get("State", {}))
+    return {}
+
+
+async def _restart_since(engine: Engine, state: Json) -> str:
+    """The restart of the host or the engine that has ended a container; empty if there was none.
+
+    The engine does not record that it stopped a container. One that ended by itself while no daemon was
+    watching, before such a restart, therefore counts as stopped: to run twice is better than never.
+    """
+    started, finished = _seconds(state.get("StartedAt")), _seconds(state.get("FinishedAt"))
+    if not started or not finished:
+        return ""
+    booted = procfs.boot_time()
+    if finished < booted:
+        return HOST_SHUTDOWN
+    # The engine creates its default network at every start, after it has marked lost containers as ended.
+    bridge = await engine.find(APIClient.inspect_network, "bridge") or {}
+    engine_started = _seconds(bridge.get("Created"))
+    # One from the future says only that the clock was set back.
+    if engine_started and not finished < engine_started < time.time():
+        return ""
+    if started < booted:
+        return _POWER_LOSS
+    if not bridge or (await engine.call(APIClient.info)).get("LiveRestoreEnabled"):
+        return ""
+    return "ended when its engine was restarted"
+
+
+def _seconds(text: str | None) -> float:
+    """Since the epoch; 0 for a time that was never set."""
+    return 0.0 if not text or text.startswith("0001") else datetime.fromisoformat(text).timestamp()
+
+
+def _stop_signal(container: Container) -> int:
+    """Its number, as in the engine's events. Other signals, such as SIGHUP, do not ask for an end."""
+    name = str(container.inspected.get("Config", {}).get("StopSignal") or "TERM").upper().removeprefix("SIG")
+    with suppress(KeyError, ValueError):
+        if name.startswith("RTMIN"):
+            return _SIGRTMIN + int(name.removeprefix("RTMIN") or 0)
+        return int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"]
+    return 0

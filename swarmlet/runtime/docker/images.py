@@ -1,0 +1,127 @@
+"""The images of a node's engine: each task runs the image that its registry has now.
+
+Called by the docker runtime's controllers. An image that is given by a digest or its id is pulled
+only if the engine lacks it. A tag may have moved, so it is always pulled, as Docker's swarm does; if
+that fails or stalls, the engine's local copy is used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import structlog
+from docker import APIClient
+
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.util.task_set import first_of
+
+_ID = re.compile(r"sha256:[0-9a-f]{64}")
+_log = structlog.get_logger(__name__)
+RESPONSE_TIMEOUT_SECONDS = 15.0
+"""How long a task whose image is on the node waits for the registry's first response."""
+STALL_TIMEOUT_SECONDS = 60.0
+"""And for more of a newer image, once that is coming. The engine is silent while it unpacks a layer."""
+_SLOW_SECONDS = 5.0
+_UNREACHABLE_SECONDS = 60.0
+"""How long an image that the engine has is not pulled again after a pull that was slow to fail."""
+
+
+@dataclass
+class _Pulls:
+    """Pulls of one image with the same credentials: one at a time, each for all earlier requests."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    begun: float = float("-inf")
+    unreachable_until: float = float("-inf")
+    stalls_at: float = float("-inf")
+    """When the pull that runs counts as stalled, unless it makes progress."""
+    reason: str = ""
+    """Why the last one failed; empty when it did not."""
+
+
+class Images:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._pulls: dict[tuple[str, bytes], _Pulls] = {}
+
+    async def provide(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
+        """Returns when the engine has the image; `progress` is called during a pull.
+
+        Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
+        """
+        asked = _now()
+        is_here = await self._engine.find(APIClient.inspect_image, image) is not None
+        if is_here and ("@" in image or _ID.fullmatch(image)):
+            return
+        pulls = self._pulls.setdefault((image, auth), _Pulls())
+        if is_here and asked < pulls.unreachable_until:
+            return
+        pulling = self._pull_once(image, auth, pulls, asked, progress)
+        if is_here:
+            (await first_of(pulling, _until_stalled(pulls, asked)))[0].result()
+        else:
+            await pulling
+        if not pulls.reason:
+            return
+        if await self._engine.find(APIClient.inspect_image, image) is None:
+            raise TaskRejected(f"No such image: {image} ({pulls.reason})")
+        _log.warning("cannot pull an image, using the engine's local copy", image=image, reason=pulls.reason)
+
+    async def replace(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
+        """Pulls an image again that the engine lists but cannot run, as after a change of its storage.
+
+        Raises like `provide`.
+        """
+        pulls = self._pulls.setdefault((image, auth), _Pulls())
+        await self._pull_once(image, auth, pulls, _now(), progress)
+        if pulls.reason:
+            raise TaskRejected(f"No such image: {image} ({pulls.reason})")
+
+    async def _pull_once(
+        self, image: str, auth: bytes, pulls: _Pulls, asked: float, progress: Callable[[str], None]
+    ) -> None:
+        """Pulls the image, unless a pull has begun since `asked`."""
+        async with pulls.lock:
+            if pulls.begun < asked:
+                progress(f"pulling image {image}")
+                await self._pull(image, auth, pulls)
+
+    async def _pull(self, image: str, auth: bytes, pulls: _Pulls) -> None:
+        begun = _now()
+        pulls.stalls_at = begun + RESPONSE_TIMEOUT_SECONDS
+
+        def progressed() -> None:
+            pulls.stalls_at = _now() + STALL_TIMEOUT_SECONDS
+
+        try:
+            await self._engine.pull(image, auth, progressed)
+            pulls.reason = ""
+        except EngineRefused as error:
+            pulls.reason = str(error)
+            if _now() - begun > _SLOW_SECONDS:
+                pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
+        pulls.begun = begun
+
+
+async def _until_stalled(pulls: _Pulls, asked: float) -> None:
+    """Returns when a request has waited long enough for pulls that make no progress, and records that."""
+    while (left := max(asked + RESPONSE_TIMEOUT_SECONDS, pulls.stalls_at) - _now()) > 0:  # noqa: ASYNC110
+        await asyncio.sleep(min(left, RESPONSE_TIMEOUT_SECONDS))
+    pulls.reason = "the registry does not respond"
+    pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
+
+
+def lacks_image(error: EngineRefused) -> bool:
+    """Whether the engine could not create a container because all or parts of the image are missing."""
+    parts = ("no such image", "content digest", "snapshot", "layer", "blob")
+    return error.status == 404 and any(part in str(error).lower() for part in parts)
+
+
+def _now() -> float:
+    return time.monotonic()

@@ -1,0 +1,81 @@
+"""The named local volumes that an engine has, kept current for the node's description.
+
+Listed apart from the rest of the description: a volume plugin that hangs holds up the engine's list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.volumes import is_local
+from swarmlet.runtime.docker.api.engine import Engine, Json
+
+NAMES_BYTES_MAX = 32 << 10
+ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+_FIRST_LIST_TIMEOUT_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
+
+_log = structlog.get_logger(__name__)
+
+
+class Inventory:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._current = pb.VolumeInventory()
+        self._is_listed: asyncio.Event | None = None
+
+    async def current(self) -> pb.VolumeInventory:
+        """Incomplete unless `follow` has listed the volumes."""
+        if self._is_listed is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
+            self._is_listed.set()
+        return self._current
+
+    async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
+        """Lists the volumes again whenever one is made or removed, until it is cancelled.
+
+        `connected` runs after the first listing of each connection to the engine.
+        """
+        self._is_listed = asyncio.Event()
+        while True:
+            try:
+                events = self._engine.events({"type": ["volume"], "event": ["create", "destroy"]})
+                async with aclosing(events):
+                    async for event in events:
+                        if event is None or not ANONYMOUS.fullmatch(event["Actor"]["ID"]):
+                            listed = await self._engine.call_long(APIClient.volumes)
+                            before, self._current = self._current, _inventory(listed.get("Volumes") or [])
+                            self._is_listed.set()
+                            if self._current != before:
+                                changed()
+                        if event is None:
+                            await connected()
+            except SwarmletError as error:
+                _log.debug("cannot follow the engine's volumes", error=str(error))
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
+    names = sorted(
+        volume["Name"]
+        for volume in volumes
+        if not ANONYMOUS.fullmatch(volume["Name"])
+        and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
+    )
+    inventory, size_bytes = pb.VolumeInventory(), 0
+    for name in names:
+        size_bytes += len(name) + 2
+        if size_bytes > NAMES_BYTES_MAX:
+            return inventory
+        inventory.names.append(name)
+    inventory.is_complete = True
+    return inventory

@@ -1,0 +1,185 @@
+"""Brings containers back onto the cluster's networks, and clears away what an earlier swarm left.
+
+Runs on nodes with overlay networks. It compares what should be with what is, and can do so at any time:
+
+    earlier identities   their tasks and networks are removed, since they occupy subnets
+    stopped guests       follow a network that was created again, and start if the engine could not start them
+    tasks                one that was disconnected by hand is connected again at its own address
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from ipaddress import IPv4Network
+from typing import Any, Final
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.config import OWNER_LABEL
+from swarmlet.runtime.docker.containers import Container, Containers
+from swarmlet.runtime.docker.networks import connect_container
+from swarmlet.runtime.docker.subnets import routed_subnets
+from swarmlet.util.task_set import Background
+
+POLL_SECONDS: Final = 2.0
+RETRY_SECONDS: Final = 10.0
+START_ATTEMPTS_MAX: Final = 3
+"""For one guest, until the engine or its network is replaced: the cause may not be ours."""
+
+Json = Mapping[str, Any]
+Attached = Callable[[], Collection[tuple[str, str]]]
+"""Returns the network ids and IPv4 addresses at which the node's driver has tasks' containers."""
+
+_log = structlog.get_logger(__name__)
+
+
+class NetworkRecovery:
+    """All methods on one event loop. `start`, then `close`."""
+
+    def __init__(self, containers: Containers) -> None:
+        self._containers = containers
+        self._engine = containers.engine
+        self._networks = containers.networks
+        self._background = Background()
+        self._is_due = asyncio.Event()
+        self._attempts: Counter[str] = Counter()
+
+    def start(self, attached: Attached) -> None:
+        self._background.begin(self._watch_tasks(attached))
+        self._background.begin(self._watch_routes())
+        self._background.begin(self._watch_engine())
+        self.check_engine()
+
+    def check_engine(self) -> None:
+        """Call it when the engine has started, or has got a network that guests may join."""
+        self._attempts.clear()
+        self._is_due.set()
+
+    async def close(self) -> None:
+        await self._background.cancel()
+
+    async def _watch_routes(self) -> None:
+        """A network that is created right after the host has got a subnet must avoid it."""
+        known: frozenset[IPv4Network] = await asyncio.to_thread(routed_subnets)
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            known, before = await asyncio.to_thread(routed_subnets), known
+            if known != before:
+                self._containers.engine_changed()
+
+    # ---- earlier identities, and guests
+
+    async def _watch_engine(self) -> None:
+        while True:
+            self._is_due.clear()
+            try:
+                # Without tasks, nothing else would notice a restart of the engine.
+                await self._containers.ready()
+                await self._networks.remove_former()
+                is_done = await self._restore_guests()
+            except SwarmletError as error:
+                _log.info("cannot check the engine's networks, trying again", error=str(error))
+                is_done = False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_done else RETRY_SECONDS):
+                    await self._is_due.wait()
+
+    async def _restore_guests(self) -> bool:
+        """Returns False if one is to be tried again."""
+        engine_ids = await self._networks.offered_ids()
+        if not engine_ids:
+            return True
+        filters = {"network": list(engine_ids), "status": ["created", "exited"]}
+        is_done = True
+        for entry in await self._engine.call(APIClient.containers, all=True, filters=filters):
+            is_guest = OWNER_LABEL not in (entry.get("Labels") or {})
+            if not is_guest or self._attempts[entry["Id"]] >= START_ATTEMPTS_MAX:
+                continue
+            try:
+                await self._restore_guest(entry["Id"], engine_ids)
+            except EngineRefused as error:
+                _log.warning("cannot restore a container", container=entry["Names"], error=str(error))
+                self._attempts[entry["Id"]] += 1
+                is_done = False
+        return is_done
+
+    async def _restore_guest(self, container: str, engine_ids: Mapping[str, str]) -> None:
+        inspected = await self._engine.inspect(container)
+        if inspected is None or inspected["State"]["Running"]:
+            return
+        for name, settings in _endpoints(inspected).items():
+            if name in engine_ids and settings.get("NetworkID") not in ("", None, engine_ids[name]):
+                # For a stopped container, this replaces the record with the network's old id.
+                await self._engine.call(connect_container, container, name, settings)
+        if _failed_to_restart(inspected):
+            await self._engine.call_long(APIClient.start, container)
+            _log.info("started a container that the engine could not restart", container=inspected["Name"])
+
+    # ---- tasks
+
+    async def _watch_tasks(self, attached: Attached) -> None:
+        suspects: set[str] = set()
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            present = attached()
+            detached = [
+                (task, container)
+                for task in self._networks.tasks()
+                if (container := self._containers.container(task.id)) is not None
+                and container.is_running
+                and any(place not in present for place in self._networks.overlay_addresses(task))
+            ]
+            # Not at first sight: the container may be ending, or a user about to connect it again.
+            for task, container in detached:
+                if task.id in suspects:
+                    try:
+                        await self._reconnect(task, container)
+                    except (SwarmletError, TaskRejected) as error:
+                        _log.warning("cannot connect a task again", task=task.id, error=str(error))
+            suspects = {task.id for task, _ in detached}
+
+    async def _reconnect(self, task: pb.Task, container: Container) -> None:
+        inspected = await self._engine.inspect(container.id)
+        if inspected is None or not inspected["State"]["Running"]:
+            return
+        connected = _endpoints(inspected)
+        for endpoint in await self._networks.endpoints(task):
+            found = connected.get(endpoint.network)
+            if not endpoint.is_overlay or (found is not None and _is_of_task(found, task.id)):
+                continue
+            if found is not None:
+                await self._engine.call(
+                    APIClient.disconnect_container_from_network, container.id, endpoint.network
+                )
+            await self._engine.call(connect_container, container.id, endpoint.network, endpoint.settings)
+            _log.warning(
+                "connected a task that had been disconnected", task=task.id, network=endpoint.network
+            )
+        container.saw(await self._engine.inspect(container.id))
+        container.host_address = await self._networks.host_address(container.id)
+
+
+def _endpoints(inspected: Json) -> Mapping[str, Json]:
+    return (inspected.get("NetworkSettings") or {}).get("Networks") or {}
+
+
+def _is_of_task(settings: Json, task_id: str) -> bool:
+    return bool((settings.get("DriverOpts") or {}).get(networks.ENGINE_TASK_OPTION) == task_id)
+
+
+def _failed_to_restart(inspected: Json) -> bool:
+    """The engine tries once when it starts, which is before the daemon does, and keeps the error.
+
+    A container that a user has stopped has none; one that has never run was refused to its user.
+    """
+    policy = (inspected["HostConfig"].get("RestartPolicy") or {}).get("Name") or "no"
+    state = inspected["State"]
+    return policy != "no" and state["Status"] == "exited" and bool(state.get("Error"))

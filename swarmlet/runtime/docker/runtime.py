@@ -1,0 +1,520 @@
+"""The runtime of a node with a Docker Engine: a task is a container.
+
+Called by the agent. Containers are named and labelled as Docker swarm's and carry
+their owner (the node's id), so several nodes can share an engine. `Containers` knows
+their state; a controller decides when to pull, create, start and stop.
+
+Secrets and configs are files on a memory-backed file system of this host, bound into the container. So the
+engine must run on this host, and never stores them itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import networks, pb
+from swarmlet.api.engineoptions import newer_options
+from swarmlet.api.tasktemplates import container_name
+from swarmlet.runtime.base import (
+    Execution,
+    LogRecord,
+    TaskFailed,
+    TaskInterrupted,
+    TaskRejected,
+    TaskResources,
+    Usage,
+)
+from swarmlet.runtime.container_state import Controller, stop_grace_seconds_of
+from swarmlet.runtime.docker import exits as docker_exits
+from swarmlet.runtime.docker import usage as docker_usage
+from swarmlet.runtime.docker.api.connection import EngineRefused, EngineUnavailable
+from swarmlet.runtime.docker.config import (
+    OWNER_LABEL,
+    TASK_ID_LABEL,
+    Json,
+    container_config,
+    endpoint_addresses,
+    port_status,
+)
+from swarmlet.runtime.docker.containers import Container, Containers
+from swarmlet.runtime.docker.errors import cause_first
+from swarmlet.runtime.docker.execution import attach, begin_command, run_command
+from swarmlet.runtime.docker.hosts_file import hidden
+from swarmlet.runtime.docker.images import lacks_image
+from swarmlet.runtime.docker.info import described, managed_plugins, told_by_engine
+from swarmlet.runtime.docker.inventory import Inventory
+from swarmlet.runtime.docker.networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker.recovery import NetworkRecovery
+from swarmlet.runtime.docker.standalone_containers import GuestNetworks
+from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
+from swarmlet.runtime.docker.support import why_unsupported
+from swarmlet.runtime.docker.transfers import Transfers
+from swarmlet.runtime.docker.volumes import reconcile_volumes
+from swarmlet.util.task_set import first_of, to_the_end
+
+T = TypeVar("T")
+_log = structlog.get_logger(__name__)
+_KILL_SECONDS = 10.0
+"""How long a killed container may take to end before it is looked at and killed again."""
+
+
+class DockerRuntime(Containers):
+    """Implements `runtime.base.Runtime`. All methods on one event loop.
+
+    `url` is the engine's address; without one DOCKER_HOST, or else the default socket.
+    The engine need not answer when the runtime is made: methods raise EngineUnavailable
+    (controllers: TaskFailed) until it does. `owner` is the node's id.
+    """
+
+    name = "docker"
+
+    def __init__(self, url: str | None = None, *, owner: str, hostname: str) -> None:
+        super().__init__(url, owner=owner)
+        self.hostname = hostname
+        self.guests = GuestNetworks(self.engine, self.networks)
+        self._transfers = Transfers(self.engine, owner)
+        self._inventory = Inventory(self.engine)
+        self.recovery = NetworkRecovery(self)
+        self.networks.offer_changed = self.recovery.check_engine
+        self.balancer = ""
+        self.overlay_key_use: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """As `Overlays.key_use`."""
+
+    def set_overlay_support(self, why_not: str, balancer: str, why_no_encryption: str) -> None:
+        """Call it before the first task.
+
+        `why_not` says why tasks cannot be on overlay networks, and is empty if they can;
+        `why_no_encryption` says the same of encrypted ones.
+        """
+        self.networks.why_no_overlays = why_not
+        self.networks.why_no_encryption = why_no_encryption
+        self.balancer = balancer
+
+    def follow_volumes(self, changed: Callable[[], None]) -> None:
+        """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
+        self._background.begin(self._inventory.follow(changed, self._transfers.remove_leftovers))
+
+    def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
+        """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
+        self.cleanup.load(records)
+        self._background.begin(self.cleanup.run(changed))
+
+    async def describe(self) -> pb.NodeDescription:
+        """Raises EngineUnavailable."""
+        info = await self.engine.call(APIClient.info)
+        self._info = info
+        self.networks.why_no_overlays = why_unsupported(info) or self.networks.why_no_overlays
+        plugins = [
+            plugin
+            for plugin in described(info, await managed_plugins(self.engine))
+            # The engine's own overlay driver works only in Docker's own swarm.
+            if plugin.name != networks.OVERLAY or not self.networks.why_no_overlays
+        ]
+        overlay_key, worn_overlay_key = self.overlay_key_use()
+        return pb.NodeDescription(
+            hostname=self.hostname,
+            platform=pb.Platform(architecture=info["Architecture"], os=info["OSType"]),
+            resources=pb.Resources(
+                nano_cpus=info["NCPU"] * 10**9,
+                memory_bytes=info["MemTotal"],
+                generic_resources=told_by_engine(info.get("GenericResources") or ()),
+            ),
+            volumes=await self._inventory.current(),
+            disk=self.disk.reported,
+            engine=pb.EngineDescription(
+                engine_version=info["ServerVersion"],
+                labels=dict(label.partition("=")[::2] for label in info.get("Labels") or ()),
+                plugins=plugins,
+                runtime=self.name,
+                without_overlays=self.networks.why_no_overlays,
+                balancer=self.balancer,
+                without_encryption=self.networks.why_no_encryption,
+                overlay_key=overlay_key,
+                worn_overlay_key=worn_overlay_key,
+                subnets=await self._subnets(),
+            ),
+        )
+
+    async def _subnets(self) -> list[str]:
+        if self.networks.why_no_overlays:
+            return []
+        return described_subnets(
+            await asyncio.to_thread(routed_subnets), await self.engine.call(APIClient.networks)
+        )
+
+    def _on_connected(self, is_there: bool) -> None:
+        super()._on_connected(is_there)
+        if is_there:
+            self.recovery.check_engine()
+
+    def controller(
+        self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
+    ) -> DockerController:
+        return DockerController(self, task, resources, progress)
+
+    async def leftovers(self) -> Sequence[str]:
+        """Raises EngineUnavailable."""
+        found = {entry["Labels"].get(TASK_ID_LABEL, "") for entry in await self.engine.containers()}
+        return sorted(found - {""})
+
+    async def remove_leftover(self, task_id: str) -> None:
+        """Stops the container with its own stop signal, then removes it. Raises EngineUnavailable."""
+        await self.ready()
+        container = self.container(task_id)
+        if container is not None and not container.ended.is_set():
+            container.saw(await self.engine.inspect(container.id))
+            if container.is_running:
+                await self.engine.call_unless_done(APIClient.stop, container.id)
+        await self.remove(task_id)
+        await self.networks.collect()
+
+    async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
+        """Everything that the engine stores: images and volumes do not belong to a single user."""
+        return await docker_usage.disk_usage(self.engine)
+
+    async def disk_space(self) -> pb.Disk | None:
+        return await self.disk.measure()
+
+    def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        return self._transfers.answer(call, inputs)
+
+    async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
+        return await docker_usage.prune(self.engine, options)
+
+    async def close(self) -> None:
+        await self.recovery.close()
+        await self.guests.close()
+        await super().close()
+
+
+class DockerController(Controller):
+    """Implements `runtime.base.TaskController`."""
+
+    def __init__(
+        self,
+        runtime: Containers,
+        task: pb.Task,
+        resources: TaskResources,
+        progress: Callable[[str], None],
+    ) -> None:
+        super().__init__(task, resources)
+        self._runtime = runtime
+        self._progress = progress
+        self._grace_ends: float | None = None
+        """In the loop's time; None until the container was told to stop."""
+        self._acting: asyncio.Task[Any] | None = None
+
+    async def prepare(self) -> None:
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            if container is not None:
+                container.saw(await self._runtime.engine.inspect(container.id))
+                if container.is_running or container.ended.is_set():
+                    self._runtime.networks.use(self._task)
+                    return
+        with _engine_errors(TaskRejected):
+            endpoints = await self._runtime.networks.endpoints(self._task)
+            if container is None:
+                with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
+                    container = await self._create(endpoints)
+            if len(endpoints) > 1:
+                await self._act(self._runtime.networks.connect(container.id, endpoints))
+
+    async def start(self) -> None:
+        container = await self._known()
+        if self._stopping.is_set():
+            raise TaskFailed("task: stopped before it was started")
+        container.may_run = True
+        try:
+            if not container.is_running and not container.ended.is_set():
+                with _engine_errors(TaskFailed, "starting container failed: "):
+                    await self._act(self._started(container))
+        finally:
+            self._begun.set()
+        with _engine_errors(TaskFailed):
+            # For the pid, the address and the published ports.
+            container.saw(await self._runtime.engine.inspect(container.id))
+            if self._runtime.networks.is_on_overlay(self._task):
+                container.host_address = await self._runtime.networks.host_address(container.id)
+        if container.health:
+            await self._until_healthy(container)
+
+    async def _started(self, container: Container) -> None:
+        async with contextlib.AsyncExitStack() as meanwhile:
+            if address := self._runtime.networks.address_to_hide(self._task):
+                hosts_file = await self._runtime.hosts_file(container)
+                await meanwhile.enter_async_context(hidden(address, hosts_file))
+            await self._runtime.engine.call_long(APIClient.start, container.id)
+
+    async def wait(self) -> None:
+        container = await self._known()
+        if await self._has_lost_its_socket(container):
+            await self.shutdown()
+            raise TaskFailed("task: the socket that it had mounted was replaced", container.exit_code)
+        await self._until_ended(container)
+
+    async def _has_lost_its_socket(self, container: Container) -> bool:
+        """As after a restart of the socket unit. Not for a task that no other would replace."""
+        sockets, spec = self._runtime.api_sockets, self._task.spec
+        if spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or not spec.container_spec.mounts:
+            return False
+        return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
+
+    async def shutdown(self) -> None:
+        container = await self._told_to_end()
+        if container is None:
+            return
+        spec = self._task.spec.container_spec
+        signal = spec.stop_signal or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
+        # It may have been told already, because it is unhealthy.
+        if self._grace_ends is None and await self._kill(container, signal):
+            self._grace_ends = asyncio.get_running_loop().time() + stop_grace_seconds_of(spec)
+        if self._grace_ends is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(self._grace_ends):
+                    await container.ended.wait()
+        await self._kill_for_good(container)
+
+    async def terminate(self) -> None:
+        container = await self._told_to_end()
+        if container is not None:
+            await self._kill_for_good(container)
+        elif (ended := self._runtime.container(self._task.id)) is not None:
+            # The container has ended, but a user may have started it again.
+            with _engine_errors(TaskFailed):
+                await self._runtime.end_for_good(ended)
+
+    async def release(self) -> None:
+        self._resources = replace(self._resources, secrets={}, configs={})
+        container = self._runtime.container(self._task.id)
+        self._runtime.cleanup.task_ended(
+            self._task.id, container.inspected.get("Image", "") if container else ""
+        )
+        await asyncio.to_thread(self._runtime.files.remove, self._task.id)
+
+    async def remove(self) -> None:
+        await self._no_more_starts()
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            await self._runtime.remove(self._task.id)
+            await self._runtime.networks.release(self._task)
+
+    def container_status(self) -> pb.ContainerStatus | None:
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            return None
+        return pb.ContainerStatus(
+            container_id=container.id, pid=container.pid, exit_code=container.exit_code or 0
+        )
+
+    def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            return []
+        return endpoint_addresses(self._task, container.inspected, container.host_address)
+
+    def port_status(self) -> pb.PortStatus | None:
+        container = self._runtime.container(self._task.id)
+        return port_status(self._task, container.inspected) if container else None
+
+    async def logs(self, options: pb.LogOptions) -> AsyncIterator[LogRecord]:
+        if options.follow:
+            # The engine follows only running containers: before the start, the log would end at once.
+            await first_of(self._begun.wait(), self._stopping.wait())
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            # As in Docker, a task whose container was pruned just has no log any more.
+            if container is None or container.gone.is_set():
+                return
+            tty = self._task.spec.container_spec.tty
+            records = self._runtime.engine.logs(container.id, options, tty=tty)
+            async with contextlib.aclosing(records):
+                async for record in records:
+                    yield record
+
+    async def execute(self, spec: pb.ExecSpec) -> Execution:
+        container = await self._running()
+        engine = self._runtime.engine
+        with _engine_errors(TaskFailed):
+            if spec.command:
+                return await run_command(engine, container, spec)
+            tty = self._task.spec.container_spec.tty
+            return await attach(engine, container, tty=tty, stdin=spec.stdin)
+
+    async def execute_detached(self, spec: pb.ExecSpec) -> None:
+        container = await self._running()
+        with _engine_errors(TaskFailed):
+            await begin_command(self._runtime.engine, container, spec)
+
+    async def usage(self) -> Usage | None:
+        container = self._runtime.container(self._task.id)
+        if container is None or not container.is_running:
+            return None
+        with _engine_errors(TaskFailed):
+            return await docker_usage.container_usage(self._runtime.engine, container.id)
+
+    async def _raise_for_end(self) -> None:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            await docker_exits.raise_for_end(self._runtime.engine, container)
+
+    async def _health_output(self) -> str:
+        return await docker_exits.health_output(self._runtime.engine, await self._known())
+
+    async def _running(self) -> Container:
+        container = await self._known()
+        if not container.is_running:
+            raise TaskFailed(f"Container {container.id} is not running")
+        return container
+
+    async def _create(self, endpoints: Sequence[NetworkEndpoint]) -> Container:
+        api_version = await self._runtime.engine.version()
+        for option in newer_options(self._task.spec.container_spec):
+            if api_version >= option.api_version:
+                continue
+            if option.is_vital:
+                raise TaskRejected(f"{option.asked}: this requires Docker Engine {option.release}")
+            _log.warning(
+                "the engine is too old, and ignores an option", task=self._task.id, option=option.asked
+            )
+        confinement = await self._runtime.confinement()
+        create = self._runtime.files.create
+        # Awaited even if cancelled: otherwise the thread could write files after their removal.
+        files = await to_the_end(
+            asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
+        )
+        config = container_config(
+            self._task,
+            self._resources,
+            owner=self._runtime.owner,
+            files=files,
+            with_labels=confinement.has_labels,
+        )
+        config = on_networks(config, endpoints)
+        await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
+        if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
+            config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
+        pull_auth = self._task.spec.container_spec.pull_auth
+        pull = partial(self._runtime.images.provide, config["Image"], pull_auth, self._progress)
+        await self._runtime.cleanup.provide(self._task.service_id, config["Image"], pull)
+        try:
+            return await self._act(self._created(config))
+        except EngineRefused as error:
+            if not lacks_image(error):
+                raise
+        await self._runtime.images.replace(config["Image"], pull_auth, self._progress)
+        return await self._act(self._created(config))
+
+    async def _created(self, config: Json) -> Container:
+        name = container_name(self._task)
+        config = await self._runtime.log_limit.applied_to(config)
+        try:
+            made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
+        except EngineUnavailable:
+            self._runtime.unsure(self._task.id)
+            raise
+        except EngineRefused as error:
+            if error.status != 409:
+                raise
+            container_id = await self._adopted_by_name(name, error)
+        else:
+            container_id = str(made["Id"])
+            for warning in made.get("Warnings") or ():
+                _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
+        container = self._runtime.keep(self._task.id, container_id)
+        container.may_run, container.is_watched = False, True
+        return container
+
+    async def _adopted_by_name(self, name: str, conflict: EngineRefused) -> str:
+        """The id of our container if the answer to its creation was lost; else raises `conflict`."""
+        found = await self._runtime.engine.inspect(name)
+        labels = found["Config"]["Labels"] or {} if found else {}
+        ours = {OWNER_LABEL: self._runtime.owner, TASK_ID_LABEL: self._task.id}
+        if found is None or not ours.items() <= labels.items():
+            raise conflict
+        return str(found["Id"])
+
+    async def _act(self, action: Coroutine[Any, Any, T]) -> T:
+        """Runs `action` to its end even if the caller is cancelled; stopping the task waits for it."""
+        acting = asyncio.create_task(action)
+        self._acting = acting
+        try:
+            return await asyncio.shield(acting)
+        except asyncio.CancelledError:
+            acting.add_done_callback(_look_at)
+            raise
+
+    async def _no_more_starts(self) -> None:
+        self._stopping.set()
+        if self._acting is not None:
+            await asyncio.wait([self._acting])
+
+    async def _known(self) -> Container:
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            raise TaskFailed(f"No such container: {container_name(self._task)}")
+        return container
+
+    async def _told_to_end(self) -> Container | None:
+        """Prevents further starts. Returns the container if it may be running."""
+        await self._no_more_starts()
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            if container is None or container.ended.is_set():
+                return None
+            # A start whose answer was lost may have worked: only the engine knows.
+            container.saw(await self._runtime.engine.inspect(container.id))
+        return container if container.is_running else None
+
+    async def _kill(self, container: Container, signal: str) -> bool:
+        """False if the container no longer runs."""
+        with _engine_errors(TaskFailed):
+            try:
+                await self._runtime.engine.call(APIClient.kill, container.id, signal)
+            except EngineRefused as error:
+                if error.status not in (404, 409):
+                    raise
+                container.saw(await self._runtime.engine.inspect(container.id))
+                return container.is_running
+        return True
+
+    async def _kill_for_good(self, container: Container) -> None:
+        while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(container.ended.wait(), _KILL_SECONDS)
+
+
+@contextlib.contextmanager
+def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str = "") -> Iterator[None]:
+    """Turns the engine's errors into errors of the task: `refused` if the request was wrong (status 4xx)."""
+    try:
+        yield
+    except EngineUnavailable as error:
+        raise TaskInterrupted(str(error)) from error
+    except EngineRefused as error:
+        kind = TaskFailed if error.status >= 500 else refused
+        raise kind(cause_first(prefix + str(error))) from error
+    except OSError as error:
+        raise TaskFailed(f"cannot write the task's files: {error}") from error
+
+
+def _look_at(task: asyncio.Task[Any]) -> None:
+    """Logs the failure of an action whose caller was cancelled."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log.info("an abandoned operation failed", error=str(error))

@@ -1,0 +1,44 @@
+"""Recognizes engines that speak Docker's API, but cannot do all that tasks need: Podman and rootless ones."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import aiohttp
+
+from swarmlet.runtime.docker.api.connection import ASK_SECONDS_MAX, Connection, agreed_version, unavailable
+
+_PODMAN = (
+    "the engine is Podman, which cannot use Swarmlet's network driver and reports health checks differently"
+)
+_ROOTLESS = "the engine is rootless, so overlay networks and the routing mesh cannot reach its containers"
+
+
+def why_unsupported(info: Mapping[str, Any]) -> str:
+    """From the engine's description; empty for Docker Engine run by root."""
+    if "BuildahVersion" in info:
+        return _PODMAN
+    return _ROOTLESS if "name=rootless" in (info.get("SecurityOptions") or ()) else ""
+
+
+async def examine(url: str) -> tuple[Mapping[str, Any], str]:
+    """The engine's description, and why it is not supported. Raises what `agreed_version` does."""
+    connection = Connection(url)
+    try:
+        await agreed_version(url)
+        version, info = await _get(connection, "/version"), await _get(connection, "/info")
+    finally:
+        await connection.close()
+    is_podman = any("Podman" in str(part.get("Name")) for part in version.get("Components") or ())
+    return info, _PODMAN if is_podman else why_unsupported(info)
+
+
+async def _get(connection: Connection, path: str) -> Mapping[str, Any]:
+    try:
+        async with connection.request("GET", path, seconds_max=ASK_SECONDS_MAX) as response:
+            document = json.loads(await response.read()) if response.ok else {}
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        raise unavailable(connection.url, error, ASK_SECONDS_MAX) from error
+    return document if isinstance(document, dict) else {}

@@ -1,0 +1,191 @@
+"""Resource usage of containers, disk usage of an engine, and removal of unused objects."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.runtime.base import Usage
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.inventory import ANONYMOUS
+
+
+async def container_usage(engine: Engine, container_id: str) -> Usage:
+    """Counted like Docker's own command: memory without file cache that can be dropped."""
+    stats = await engine.call(APIClient.stats, container_id, stream=False, one_shot=True)
+    memory = stats.get("memory_stats") or {}
+    details = memory.get("stats") or {}
+    cache = details.get("total_inactive_file", details.get("inactive_file", 0))
+    used = memory.get("usage", 0)
+    networks = (stats.get("networks") or {}).values()
+    moved = (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ()
+
+    def bytes_moved(way: str) -> int:
+        return sum(entry["value"] for entry in moved if entry["op"].lower() == way)
+
+    return Usage(
+        cpu_seconds=stats["cpu_stats"]["cpu_usage"]["total_usage"] / 1e9,
+        memory_bytes=used - cache if cache < used else used,
+        memory_limit_bytes=memory.get("limit", 0),
+        pids=(stats.get("pids_stats") or {}).get("current", 0),
+        received_bytes=sum(network["rx_bytes"] for network in networks),
+        sent_bytes=sum(network["tx_bytes"] for network in networks),
+        read_bytes=bytes_moved("read"),
+        written_bytes=bytes_moved("write"),
+    )
+
+
+async def disk_usage(engine: Engine) -> list[pb.DiskUsageKind]:
+    """As `docker system df` shows it. Docker Engine 20.10 does this for one caller at a time."""
+    usage = await engine.call_long(APIClient.df)
+    images = usage.get("Images") or ()
+    shared = usage.get("LayersSize") or 0
+    unique = sum(i["Size"] - max(i["SharedSize"], 0) for i in images if i["Containers"] > 0)
+    images_kind = pb.DiskUsageKind(
+        type="Images",
+        total=len(images),
+        active=sum(image["Containers"] > 0 for image in images),
+        size_bytes=shared,
+        reclaimable_bytes=max(0, shared - unique),
+        items=map(_image, images),
+    )
+    containers = [
+        (_container(each), each["State"] in ("running", "paused", "restarting"))
+        for each in usage.get("Containers") or ()
+    ]
+    volumes = [(item, item.uses > 0) for item in map(_volume, usage.get("Volumes") or ())]
+    cache = [(_cache(each), each["InUse"]) for each in usage.get("BuildCache") or ()]
+    return [
+        images_kind,
+        _kind("Containers", containers),
+        _kind("Local Volumes", volumes),
+        _kind("Build Cache", cache),
+    ]
+
+
+def _kind(name: str, items: Sequence[tuple[pb.DiskUsageItem, bool]]) -> pb.DiskUsageKind:
+    """`items` come with whether they are in use."""
+    kind = pb.DiskUsageKind(type=name, total=len(items), items=[item for item, _ in items])
+    for item, is_active in items:
+        size_bytes = 0 if item.shared else item.size_bytes
+        kind.size_bytes += size_bytes
+        kind.active += is_active
+        kind.reclaimable_bytes += 0 if is_active else size_bytes
+    return kind
+
+
+def _image(image: Json) -> pb.DiskUsageItem:
+    digests = [digest.partition("@")[0] + ":<none>" for digest in image.get("RepoDigests") or ()]
+    item = pb.DiskUsageItem(
+        id=image["Id"],
+        name=next(iter(image.get("RepoTags") or digests), "<none>:<none>"),
+        size_bytes=image["Size"],
+        shared_bytes=max(0, image["SharedSize"]),
+        uses=max(0, image["Containers"]),
+    )
+    item.created.FromSeconds(image["Created"])
+    return item
+
+
+def _container(container: Json) -> pb.DiskUsageItem:
+    item = pb.DiskUsageItem(
+        id=container["Id"],
+        name=",".join(name.removeprefix("/") for name in container.get("Names") or ()),
+        size_bytes=container.get("SizeRw", 0),
+        uses=sum(mount.get("Driver") == "local" for mount in container.get("Mounts") or ()),
+        image=container["Image"],
+        command=container["Command"],
+        status=container["Status"],
+    )
+    item.created.FromSeconds(container["Created"])
+    return item
+
+
+def _volume(volume: Json) -> pb.DiskUsageItem:
+    usage = volume.get("UsageData") or {}
+    return pb.DiskUsageItem(
+        name=volume["Name"], size_bytes=max(0, usage.get("Size", 0)), uses=max(0, usage.get("RefCount", 0))
+    )
+
+
+def _cache(record: Json) -> pb.DiskUsageItem:
+    item = pb.DiskUsageItem(
+        id=record["ID"],
+        name=record["Type"],
+        size_bytes=record["Size"],
+        uses=record.get("UsageCount", 0),
+        shared=record["Shared"],
+    )
+    item.created.FromJsonString(record["CreatedAt"])
+    if record.get("LastUsedAt"):
+        item.last_used.FromJsonString(record["LastUsedAt"])
+    return item
+
+
+async def prune(engine: Engine, options: pb.PruneOptions) -> pb.NodePruned:
+    """Removes stopped containers without a task, then images and volumes.
+
+    Containers of tasks stay, with their logs, until the swarm removes the task.
+    """
+    by_label = {"label": list(options.labels)} if options.labels else {}
+    if options.without_label:
+        by_label["label!"] = [options.without_label]
+    by_age = {"until": [str(options.until.seconds)]} if options.HasField("until") else {}
+    pruned = pb.NodePruned()
+    await _prune_containers(engine, options, pruned)
+    if options.volumes:
+        await _prune_volumes(engine, options, pruned)
+    dangling = ["false" if options.all_images else "true"]
+    filters: Any = {"dangling": dangling, **by_label, **by_age}
+    images = await engine.call_long(APIClient.prune_images, filters)
+    for image in images.get("ImagesDeleted") or ():
+        pruned.images.extend(f"{what.lower()}: {name}" for what, name in image.items())
+    # What was cached while images were built has no labels, and its age is given as a duration.
+    age: Any = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
+    builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
+    pruned.reclaimed_bytes += sum(int(answer.get("SpaceReclaimed") or 0) for answer in (images, builds))
+    return pruned
+
+
+async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
+    """One by one: with two `label!` filters, the engine's own prune spares only containers that have both."""
+    stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
+    for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
+        labels = container.get("Labels") or {}
+        is_young = options.HasField("until") and container["Created"] > options.until.seconds
+        if TASK_ID_LABEL in labels or is_young or not _is_meant(labels, options):
+            continue
+        try:
+            await engine.call_long(APIClient.remove_container, container["Id"])
+        except EngineRefused as error:
+            # It runs again, or is already being removed.
+            if error.status not in (404, 409):
+                raise
+        else:
+            pruned.containers.append(container["Id"])
+            pruned.reclaimed_bytes += container.get("SizeRw", 0)
+
+
+def _is_meant(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:
+    def has(condition: str) -> bool:
+        key, equals, value = condition.partition("=")
+        return key in labels and (not equals or labels[key] == value)
+
+    return all(map(has, options.labels)) and not (options.without_label and has(options.without_label))
+
+
+async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
+    """Only anonymous ones: engines before 23.0 would also prune named ones, with the data of services."""
+    for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
+        usage = volume.get("UsageData") or {}
+        is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
+        if is_unused and _is_meant(volume.get("Labels") or {}, options):
+            await engine.call_long(APIClient.remove_volume, volume["Name"])
+            pruned.volumes.append(volume["Name"])
+            pruned.reclaimed_bytes += max(0, usage.get("Size", 0))

@@ -1,0 +1,66 @@
+"""A task's named volumes have the options that its spec asks for, or the task is rejected.
+
+The engine creates a missing volume with a container, but uses an existing one whatever its options are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import structlog
+from docker import APIClient
+
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine, Json
+
+_LOCAL = "local"
+_log = structlog.get_logger(__name__)
+
+
+async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
+    """Call it before a container is created with these mounts. Raises TaskRejected.
+
+    A volume with other options is removed if it is unused and has no data of its own. A mount without
+    options takes any volume: somebody may have created it by hand.
+    """
+    for mount in mounts:
+        driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
+        name, desired = mount.get("Source"), driver.get("Options")
+        if mount["Type"] != "volume" or not name or not desired:
+            continue
+        volume = await engine.find(APIClient.inspect_volume, name)
+        if volume is None:
+            continue
+        current = volume.get("Options") or {}
+        # Of a plugin's volume that was created on another node, this engine knows no options.
+        if current == desired or (not current and volume["Driver"] != _LOCAL):
+            continue
+        is_only_a_mount = volume["Driver"] == _LOCAL and "device" in current
+        if not (is_only_a_mount and await _remove(engine, name)):
+            raise TaskRejected(_conflict(name, current, desired, is_only_a_mount=is_only_a_mount))
+
+
+async def _remove(engine: Engine, name: str) -> bool:
+    """False if a container uses it."""
+    try:
+        await engine.call(APIClient.remove_volume, name)
+    except EngineRefused as error:
+        if error.status not in (404, 409):
+            raise
+        return error.status == 404
+    _log.info("volume removed, to be created with other options", volume=name)
+    return True
+
+
+def _conflict(
+    name: str, current: Mapping[str, str], desired: Mapping[str, str], *, is_only_a_mount: bool
+) -> str:
+    # Without the values, which may have a file server's password.
+    keys = ", ".join(sorted(key for key in {*current, *desired} if current.get(key) != desired.get(key)))
+    remedy = (
+        "remove the services that use it and create them again"
+        if is_only_a_mount
+        else f"move its data and run `docker volume rm {name}` on the node"
+    )
+    return f"volume {name} exists on this node with other options ({keys}): use another name, or {remedy}"

@@ -1,0 +1,238 @@
+"""Commands in the tasks of the process runtime: children of the daemon, in the task's environment.
+
+Called by the process runtime. A command ends with its user's connection, and so does every process
+that it has started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import os
+import shlex
+import signal
+import struct
+import subprocess
+import termios
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from io import FileIO
+
+from swarmlet.api import pb
+from swarmlet.runtime import procfs
+from swarmlet.runtime.base import LogRecord
+from swarmlet.runtime.process.supervisor import Program
+from swarmlet.runtime.procfs import ProcessTable
+from swarmlet.util.task_set import cancel, first_of
+
+_CHUNK_BYTES = 32 << 10
+_CHUNKS_AHEAD_MAX = 4
+_END_OF_FILE = b"\x04"
+"""The character that a terminal takes for the end of the input (Ctrl-D)."""
+
+
+class ProcessExecution:
+    """Implements `runtime.base.Execution`."""
+
+    def __init__(self, started: _Started, *, table: ProcessTable, task_ended: asyncio.Event) -> None:
+        self._process = started.process
+        self._outputs = started.outputs
+        self._input = started.input
+        self._table = table
+        self.has_terminal = started.input in started.outputs.values()
+        self._is_over = False
+        self._sleepers: set[asyncio.Event] = set()
+        """For coroutines that wait until a file is ready; all are set when the command ends."""
+        self._chunks: asyncio.Queue[tuple[pb.LogStream.ValueType, bytes] | None] = asyncio.Queue(
+            _CHUNKS_AHEAD_MAX
+        )
+        self._loop = asyncio.get_running_loop()
+        self._life = asyncio.create_task(self._live(task_ended))
+
+    async def read(self) -> tuple[pb.LogStream.ValueType, bytes] | None:
+        return await self._chunks.get()
+
+    async def write(self, data: bytes) -> None:
+        while data and self._input is not None and not self._is_over:
+            try:
+                written = self._input.write(data)
+            except OSError:
+                return  # it does not read any more
+            if written is None:
+                await self._ready(self._input, self._loop.add_writer, self._loop.remove_writer)
+            else:
+                data = data[written:]
+
+    async def end_input(self) -> None:
+        if self.has_terminal:
+            await self.write(_END_OF_FILE)
+        elif self._input is not None:
+            self._input.close()
+            self._input = None
+
+    async def resize(self, size: pb.TerminalSize) -> None:
+        if self.has_terminal and self._input is not None:
+            _resize(self._input, size)
+
+    async def exit_code(self) -> int:
+        code = self._process.wait()
+        return 128 - code if code < 0 else code
+
+    async def close(self) -> None:
+        await cancel(self._life)
+        await self._end()
+        for file in (self._input, *self._outputs.values()):
+            if file is not None:
+                file.close()
+        self._input = None
+
+    async def _live(self, task_ended: asyncio.Event) -> None:
+        record = procfs.read_record(self._process.pid)
+        copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
+        try:
+            if record is not None:
+                await first_of(procfs.has_ended(record), task_ended.wait())
+            await self._end()
+            # Processes that it started may hold its output open for ever: only what is there already is read.
+            await asyncio.gather(*copies)
+            await self._chunks.put(None)
+        finally:
+            await cancel(*copies)
+
+    async def _end(self) -> None:
+        """Kills the rest of the command's session, whose id stays reserved until the command is reaped."""
+        if self._process.returncode is None:
+            for record in await self._table.snapshot():
+                if record.session == self._process.pid:
+                    procfs.send_signal(record, signal.SIGKILL)
+            await asyncio.to_thread(self._process.wait)
+        self._is_over = True
+        for sleeper in self._sleepers:
+            sleeper.set()
+
+    async def _copy(self, stream: pb.LogStream.ValueType, output: FileIO) -> None:
+        while True:
+            try:
+                chunk = output.read(_CHUNK_BYTES)
+            except OSError as error:
+                if error.errno != errno.EIO:  # a terminal whose other side is closed
+                    raise
+                return
+            if chunk:
+                await self._chunks.put((stream, chunk))
+            elif chunk is not None or self._is_over:
+                return
+            else:
+                await self._ready(output, self._loop.add_reader, self._loop.remove_reader)
+
+    async def _ready(
+        self, file: FileIO, watch: Callable[..., object], unwatch: Callable[[int], object]
+    ) -> None:
+        woken = asyncio.Event()
+        self._sleepers.add(woken)
+        watch(file.fileno(), woken.set)
+        try:
+            await woken.wait()
+        finally:
+            unwatch(file.fileno())
+            self._sleepers.discard(woken)
+
+
+NEWS = pb.LogOptions(stdout=True, stderr=True, follow=True, tail=0)
+"""Options for the logs that an Attachment shows."""
+
+
+class Attachment:
+    """Implements `runtime.base.Execution` without a connection to the program: shows what it writes from now
+    on.
+    """
+
+    has_terminal = False
+
+    def __init__(self, records: AsyncIterator[LogRecord], exit_code: Callable[[], int]) -> None:
+        self._records = records
+        self._exit_code = exit_code
+
+    async def read(self) -> tuple[pb.LogStream.ValueType, bytes] | None:
+        record = await anext(self._records, None)
+        return None if record is None else (record.stream, record.data + b"\n")
+
+    async def write(self, data: bytes) -> None:
+        """Does nothing: the program's input is not connected."""
+
+    async def end_input(self) -> None:
+        """Does nothing, like `write`."""
+
+    async def resize(self, size: pb.TerminalSize) -> None:
+        """Does nothing: there is no terminal."""
+
+    async def exit_code(self) -> int:
+        return self._exit_code()
+
+    async def close(self) -> None:
+        """Does nothing: ending the iteration releases everything."""
+
+
+async def execute(
+    program: Program, spec: pb.ExecSpec, *, table: ProcessTable, task_ended: asyncio.Event
+) -> ProcessExecution:
+    """Runs `program`, with a terminal or pipes as `spec` says, until `task_ended`. Raises OSError."""
+
+    async def start() -> ProcessExecution:
+        started = await asyncio.to_thread(_start, program, spec)
+        return ProcessExecution(started, table=table, task_ended=task_ended)
+
+    starting = asyncio.create_task(start())
+    try:
+        return await asyncio.shield(starting)
+    except asyncio.CancelledError:
+        # The thread that starts it cannot be stopped, so the command is ended once it runs.
+        with contextlib.suppress(OSError):
+            await (await starting).close()
+        raise
+
+
+@dataclass(frozen=True)
+class _Started:
+    """A command with our ends of its pipes, or its terminal; reading and writing them does not block."""
+
+    process: subprocess.Popen[bytes]
+    outputs: dict[pb.LogStream.ValueType, FileIO]
+    input: FileIO | None
+
+
+def _start(program: Program, spec: pb.ExecSpec) -> _Started:
+    script, words = '{place}cd "$0" || exit 126\nexec "$@"\n', program.shell_words()
+    if spec.tty:
+        ours, theirs = os.openpty()
+        terminal = FileIO(ours, "r+")
+        try:
+            if program.credentials is not None:
+                os.fchown(theirs, program.credentials.uid, -1)
+            if spec.HasField("size"):
+                _resize(terminal, spec.size)
+            # It becomes the session's controlling terminal when the session's first process opens it.
+            opens = f"exec <>{shlex.quote(os.ttyname(theirs))} >&0 2>&0\n"
+            process = program.start(opens + script, words, stdin=theirs, stdout=theirs, stderr=theirs)
+        except BaseException:
+            terminal.close()
+            raise
+        finally:
+            os.close(theirs)
+        started = _Started(process, {pb.LOG_STREAM_STDOUT: terminal}, terminal)
+    else:
+        pipe = subprocess.PIPE
+        given = {"stdin": pipe} if spec.stdin else {}
+        process = program.start(script, words, bufsize=0, stdout=pipe, stderr=pipe, **given)
+        outputs = {pb.LOG_STREAM_STDOUT: process.stdout, pb.LOG_STREAM_STDERR: process.stderr}
+        started = _Started(process, outputs, process.stdin)  # type: ignore[arg-type]
+    for file in (started.input, *started.outputs.values()):
+        if file is not None:
+            os.set_blocking(file.fileno(), False)
+    return started
+
+
+def _resize(terminal: FileIO, size: pb.TerminalSize) -> None:
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", size.rows, size.columns, 0, 0))

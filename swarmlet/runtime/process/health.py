@@ -1,0 +1,74 @@
+"""Docker's health checks for runtimes that have no engine to run them.
+
+Knows intervals, retries and states; how a probe is executed is the runtime's business (a callable).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.container_state import Life
+
+
+@dataclass(frozen=True)
+class HealthCheck:
+    """Without settings, Docker's defaults."""
+
+    command: tuple[str, ...]
+    interval_seconds: float = 30.0
+    timeout_seconds: float = 30.0
+    start_period_seconds: float = 0.0
+    start_interval_seconds: float = 5.0
+    retries: int = 3
+
+    @staticmethod
+    def from_spec(config: pb.HealthConfig) -> HealthCheck | None:
+        """None if the spec has no test, or NONE. Raises TaskRejected for an unknown kind of test."""
+        if not config.test or config.test[0] == "NONE":
+            return None
+        kind, *words = config.test
+        if kind == "CMD-SHELL":
+            words = ["/bin/sh", "-c", *words]
+        elif kind != "CMD":
+            raise TaskRejected(f"unknown type {kind!r} of health check: use CMD, CMD-SHELL or NONE")
+        if not words:
+            raise TaskRejected(f"health check {kind} has no command")
+        given: dict[str, Any] = {
+            "interval_seconds": config.interval_ns / 1e9,
+            "timeout_seconds": config.timeout_ns / 1e9,
+            "start_period_seconds": config.start_period_ns / 1e9,
+            "start_interval_seconds": config.start_interval_ns / 1e9,
+            "retries": config.retries,
+        }
+        return HealthCheck(tuple(words), **{name: value for name, value in given.items() if value})
+
+
+async def keep_checking(check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: Life) -> None:
+    """Returns once the task is unhealthy; it is not probed again, because it will be stopped.
+
+    `probe` is given the timeout in seconds and returns whether the task answered well in time.
+    Failures within the start period do not count until the first success.
+    """
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+
+    def is_young() -> bool:
+        return life.health == "starting" and loop.time() - started < check.start_period_seconds
+
+    failing_streak = 0
+    while life.health != "unhealthy":
+        pause_seconds = check.interval_seconds
+        await asyncio.sleep(min(check.start_interval_seconds, pause_seconds) if is_young() else pause_seconds)
+        was_young = is_young()
+        if await probe(check.timeout_seconds):
+            failing_streak = 0
+            life.became("healthy")
+        elif not was_young:
+            failing_streak += 1
+            if failing_streak >= check.retries:
+                life.became("unhealthy")

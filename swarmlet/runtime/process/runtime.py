@@ -1,0 +1,538 @@
+"""The runtime of a machine without an engine: a task is a supervised group of real processes.
+
+Called by the agent. Images are not used: the spec's command runs on the node's own file system.
+
+It never uses namespaces, needs no root, and forwards no ports: it reports the address of each
+target port of a task.
+
+Programs outlive the daemon; everything that the next daemon needs is in one directory:
+
+    tasks/ID/task.json            address, stop signal and grace period, and the boot of the machine
+    tasks/ID/supervisor,program   see `supervisor`
+    tasks/ID/exit                 exit code, once ended
+    tasks/ID/healthy              present once the health check has passed
+    tasks/ID/stdout.log,stderr.log,log-times
+    tasks/ID/work/                where the program runs when the spec names no directory
+    addresses/A.B.C.D             the id of the task that has this loopback address
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import platform
+import re
+import shutil
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, replace
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any, TypeVar
+
+from swarmlet import __version__
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.runtime import procfs
+from swarmlet.runtime.base import (
+    Execution,
+    LogRecord,
+    TaskFailed,
+    TaskInterrupted,
+    TaskRejected,
+    TaskResources,
+    Usage,
+)
+from swarmlet.runtime.container_state import (
+    HOST_SHUTDOWN,
+    OUT_OF_MEMORY,
+    Controller,
+    exit_message,
+    stop_grace_seconds_of,
+)
+from swarmlet.runtime.process import supervisor
+from swarmlet.runtime.process.cgroups import ControlGroups
+from swarmlet.runtime.process.config import (
+    credentials_of,
+    plan_command,
+    plan_program,
+    startable,
+    stop_signal_of,
+)
+from swarmlet.runtime.process.execution import NEWS, Attachment, execute
+from swarmlet.runtime.process.health import HealthCheck, keep_checking
+from swarmlet.runtime.process.logs import LogClock, read_logs
+from swarmlet.runtime.process.supervisor import Program, SupervisedProgram, run_briefly
+from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
+from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.util.task_set import Background, first_of, to_the_end
+
+T = TypeVar("T")
+
+_THREADS = 4
+_LOG_NOTE_SECONDS = 1.0
+_ADDRESSES = IPv4Network("127.64.0.0/10")
+_ADDRESSES_TRIED = 1000
+_DIALLABLE = (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP)
+_TASK_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+
+@dataclass(frozen=True)
+class TaskRecord:
+    """The data of a task that a later daemon needs without its spec."""
+
+    boot_id: str
+    address: str
+    stop_signal: int
+    stop_grace_seconds: float
+
+
+class ProcessRuntime:
+    """Implements `runtime.base.Runtime`. One per directory at a time; all methods on one event loop.
+
+    `owner` (the node's id, or any name that is unique on the machine) keeps the memory files, control groups
+    and addresses of several daemons apart. Every task gets the variables of `environment`, unless its spec
+    sets them.
+    """
+
+    name = "process"
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        owner: str,
+        hostname: str,
+        environment: Mapping[str, str],
+    ) -> None:
+        self.hostname = hostname
+        self.owner = owner
+        self.environment = environment
+        self.executor = ThreadPoolExecutor(_THREADS, thread_name_prefix="process-runtime")
+        self._tasks_directory = directory / "tasks"
+        self._addresses = directory / "addresses"
+        self.files = TaskFiles(owner)
+        self.cgroups = ControlGroups(re.sub(r"[^A-Za-z0-9_-]", "-", owner))
+        self.table = procfs.ProcessTable(self.executor)
+        self.boot_id = procfs.boot_id()
+        self._programs: dict[str, SupervisedProgram] = {}
+        self._records: dict[str, TaskRecord] = {}
+        self._clocks: dict[str, LogClock] = {}
+        self.background = Background()
+        self._noting_logs: asyncio.Task[None] | None = None
+
+    async def describe(self) -> pb.NodeDescription:
+        return pb.NodeDescription(
+            hostname=self.hostname,
+            platform=pb.Platform(architecture=platform.machine(), os=platform.system().lower()),
+            resources=pb.Resources(
+                nano_cpus=(os.cpu_count() or 1) * 10**9, memory_bytes=machine_memory_bytes()
+            ),
+            engine=pb.EngineDescription(engine_version=__version__, runtime=self.name),
+        )
+
+    def controller(
+        self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
+    ) -> ProcessController:
+        return ProcessController(self, task, resources)
+
+    async def leftovers(self) -> Sequence[str]:
+        return await self.in_thread(lambda: sorted(each.name for each in self._tasks_directory.glob("*")))
+
+    async def remove_leftover(self, task_id: str) -> None:
+        program, record = self.program(task_id), self.record(task_id)
+        if program is not None and record is not None:
+            await program.stop(record.stop_signal, record.stop_grace_seconds)
+        await self.forget(task_id)
+
+    async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
+        """Only files written by tasks: there are no images."""
+        return await self.in_thread(self._disk_usage)
+
+    async def disk_space(self) -> pb.Disk | None:
+        return None
+
+    def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        raise FailedPrecondition("its tasks are processes, which have no volumes")
+
+    async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
+        """Removes nothing: everything stored here belongs to a task."""
+        return pb.NodePruned()
+
+    async def close(self) -> None:
+        for program in self._programs.values():
+            program.unwatch()
+        await self.background.cancel()
+        self._programs.clear()
+        self.executor.shutdown(wait=False)
+
+    def directory_of(self, task_id: str) -> Path:
+        if not _TASK_ID.fullmatch(task_id):
+            raise ValueError(f"invalid task id {task_id!r}")
+        return self._tasks_directory / task_id
+
+    def record(self, task_id: str) -> TaskRecord | None:
+        if task_id not in self._records:
+            try:
+                values = json.loads((self.directory_of(task_id) / "task.json").read_text())
+                self._records[task_id] = TaskRecord(**values)
+            except (FileNotFoundError, ValueError, TypeError):
+                return None  # not prepared, or torn by a crash: it is prepared again
+        return self._records[task_id]
+
+    def program(self, task_id: str) -> SupervisedProgram | None:
+        """The task's program, running or ended; adopted when a predecessor started it."""
+        if task_id not in self._programs:
+            record = self.record(task_id)
+            if record is None:
+                return None
+            same_boot = record.boot_id == self.boot_id
+            adopted = supervisor.adopt(self.directory_of(task_id), self.table, same_boot=same_boot)
+            if adopted is None:
+                return None
+            self._programs[task_id] = adopted
+            if self._noting_logs is None or self._noting_logs.done():
+                self._noting_logs = self.background.begin(self._note_logs())
+        return self._programs[task_id]
+
+    def clock(self, task_id: str) -> LogClock:
+        return self._clocks.setdefault(task_id, LogClock(self.directory_of(task_id)))
+
+    def plan(self, task: pb.Task, resources: TaskResources) -> Program:
+        """Prepares the task's files and returns the program to run. Blocking; may be repeated.
+
+        Raises TaskRejected, TaskFailed and OSError.
+        """
+        spec = task.spec.container_spec
+        directory = self.directory_of(task.id)
+        credentials = credentials_of(spec.user, spec.groups)
+        owner_ids = (credentials.uid, credentials.gid) if credentials else None
+        scratch = directory / "work"
+        scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if owner_ids is not None:
+            os.chown(scratch, *owner_ids)
+        record = TaskRecord(
+            boot_id=self.boot_id,
+            address=claimed_address(self._addresses, self.owner, task.id),
+            stop_signal=int(stop_signal_of(spec)),
+            stop_grace_seconds=stop_grace_seconds_of(spec),
+        )
+        files = self.files.directory_of(task.id)
+        if self.record(task.id) is None or files is None:
+            self.files.create(task, resources, owner_ids=owner_ids, relative=True, address=record.address)
+            files = self.files.directory_of(task.id)
+        program = plan_program(
+            task,
+            resources,
+            address=record.address,
+            scratch=scratch,
+            files=files,
+            cgroups=self.cgroups.create(task.id, task.spec.resources.limits),
+            environment=self.environment,
+        )
+        (directory / "task.json.new").write_text(json.dumps(asdict(record)))
+        (directory / "task.json.new").replace(directory / "task.json")
+        self._records[task.id] = record
+        return program
+
+    async def launch(self, task_id: str, program: Program) -> SupervisedProgram:
+        """Starts the program unless it was started before. Raises TaskFailed."""
+        try:
+            await supervisor.launch(self.directory_of(task_id), program, self.executor)
+        except OSError as error:
+            raise TaskFailed(f"cannot start the task on node {self.hostname}: {error}") from error
+        launched = self.program(task_id)
+        if launched is None:
+            raise TaskFailed(f"cannot start the task on node {self.hostname}: its supervisor did not begin")
+        return launched
+
+    async def forget(self, task_id: str) -> None:
+        """Kills the task's processes and removes all its files."""
+        program = self._programs.get(task_id) or self.program(task_id)
+        if program is not None:
+            await program.kill()
+            program.unwatch()
+
+        def remove() -> None:
+            record = self.record(task_id)
+            remove_tree(self.directory_of(task_id))
+            self.files.remove(task_id)
+            self.cgroups.remove(task_id)
+            if record is not None:
+                claims = [self._addresses / record.address]
+            else:
+                claims = [claim for claim in self._addresses.glob("*") if claim.read_text() == task_id]
+            for claim in claims:
+                claim.unlink(missing_ok=True)
+
+        await self.in_thread(remove)
+        for known in (self._programs, self._records, self._clocks):
+            known.pop(task_id, None)
+
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self.executor, function)
+
+    async def _note_logs(self) -> None:
+        """Records the sizes of running tasks' logs, and limits them, once a second while any task runs."""
+        while running := [i for i, program in self._programs.items() if not program.ended.is_set()]:
+            clocks = [self.clock(task_id) for task_id in running]
+
+            def note(clocks: list[LogClock] = clocks) -> None:
+                for clock in clocks:
+                    # The daemon may have too many files open just now, and looks again in a second.
+                    with contextlib.suppress(OSError):
+                        clock.note()
+
+            await self.in_thread(note)
+            await asyncio.sleep(_LOG_NOTE_SECONDS)
+
+    def _disk_usage(self) -> list[pb.DiskUsageKind]:
+        sizes = {directory.name: size_of(directory) for directory in self._tasks_directory.glob("*")}
+        living = {task_id for task_id, program in self._programs.items() if not program.ended.is_set()}
+        kind = pb.DiskUsageKind(type="Containers", total=len(sizes), active=len(living & sizes.keys()))
+        kind.size_bytes = sum(sizes.values())
+        for task_id, size in sizes.items():
+            status = "Up" if task_id in living else "Exited"
+            kind.items.add(id=task_id, name=task_id, size_bytes=size, status=status)
+        kind.reclaimable_bytes = sum(size for task_id, size in sizes.items() if task_id not in living)
+        return [kind]
+
+
+class ProcessController(Controller):
+    """Implements `runtime.base.TaskController`."""
+
+    def __init__(self, runtime: ProcessRuntime, task: pb.Task, resources: TaskResources) -> None:
+        super().__init__(task, resources)
+        self._runtime = runtime
+        self._directory = runtime.directory_of(task.id)
+        self._plan: Program | None = None
+        self._launching: asyncio.Task[SupervisedProgram] | None = None
+        self._checking: asyncio.Task[Any] | None = None
+        self._check_output = bytearray()
+
+    async def prepare(self) -> None:
+        if self._runtime.program(self._task.id) is None:
+            plan, hostname = await self._planned(), self._resources.node_hostname
+            self._plan = await self._runtime.in_thread(lambda: startable(plan, hostname))
+
+    async def start(self) -> None:
+        program = self._runtime.program(self._task.id)
+        if program is None:
+            if self._stopping.is_set():
+                raise TaskFailed("task: stopped before it was started")
+            if self._launching is None:
+                plan = await self._planned()
+                self._launching = asyncio.create_task(self._runtime.launch(self._task.id, plan))
+            try:
+                # If this is cancelled, the start goes on, and `shutdown` finds the program.
+                program = await asyncio.shield(self._launching)
+            finally:
+                self._begun.set()
+        check = HealthCheck.from_spec(self._task.spec.container_spec.healthcheck)
+        if check is not None and not program.ended.is_set():
+            if self._checking is None:
+                await self._begin_checking(check, program)
+            await self._until_healthy(program)
+            (self._directory / "healthy").touch()
+
+    async def wait(self) -> None:
+        await self._until_ended(self._existing())
+
+    async def shutdown(self) -> None:
+        program = await self._told_to_end()
+        if program is not None:
+            spec = self._task.spec.container_spec
+            await program.stop(stop_signal_of(spec), stop_grace_seconds_of(spec))
+
+    async def terminate(self) -> None:
+        program = await self._told_to_end()
+        if program is not None:
+            await program.kill()
+
+    async def release(self) -> None:
+        self._resources = replace(self._resources, secrets={}, configs={})
+        await self._runtime.in_thread(lambda: self._runtime.files.remove(self._task.id))
+
+    async def remove(self) -> None:
+        await self._told_to_end()
+        await self._runtime.forget(self._task.id)
+
+    def container_status(self) -> pb.ContainerStatus | None:
+        program = self._runtime.program(self._task.id)
+        if program is None:
+            return None
+        return pb.ContainerStatus(
+            container_id=self._task.id, pid=program.pid, exit_code=program.exit_code or 0
+        )
+
+    def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
+        record = self._runtime.record(self._task.id)
+        if record is None:
+            return []
+        endpoint = self._task.endpoint
+        ports = endpoint.ports or endpoint.spec.ports
+        found: dict[tuple[int, int], pb.EndpointAddress] = {}
+        for port in ports:
+            if port.protocol in _DIALLABLE:
+                address = found.setdefault((port.protocol, port.target_port), pb.EndpointAddress())
+                address.protocol, address.target_port = port.protocol, port.target_port
+                address.address, address.port = record.address, port.target_port
+                if port.publish_mode == pb.PUBLISH_MODE_HOST:
+                    address.host_ports.append(port)
+        return [found[key] for key in sorted(found)]
+
+    def port_status(self) -> pb.PortStatus | None:
+        return None  # The node publishes them, see `endpoint_addresses`.
+
+    async def logs(self, options: pb.LogOptions) -> AsyncIterator[LogRecord]:
+        if options.follow and self._runtime.program(self._task.id) is None:
+            await first_of(self._begun.wait(), self._stopping.wait())
+        program = self._runtime.program(self._task.id)
+        if program is None:
+            ended = asyncio.Event()
+            ended.set()
+        else:
+            ended = program.ended
+        records = read_logs(
+            self._directory,
+            options,
+            clock=self._runtime.clock(self._task.id),
+            ended=ended,
+            executor=self._runtime.executor,
+        )
+        async for record in records:
+            yield record
+
+    async def execute(self, spec: pb.ExecSpec) -> Execution:
+        program = self._existing()
+        if program.ended.is_set():
+            raise TaskFailed("task: is not running")
+        if not spec.command:
+            return Attachment(self.logs(NEWS), lambda: program.exit_code or 0)
+        try:
+            plan = await self._planned()
+            command = await self._runtime.in_thread(lambda: plan_command(plan, spec))
+            return await execute(command, spec, table=self._runtime.table, task_ended=program.ended)
+        except (OSError, TaskRejected) as error:
+            raise TaskFailed(f"cannot run a command in the task: {error}") from error
+
+    async def execute_detached(self, spec: pb.ExecSpec) -> None:
+        """Starts a child of the daemon: it also ends with the daemon."""
+        self._runtime.background.begin(_run_out(await self.execute(spec)))
+
+    async def usage(self) -> Usage | None:
+        program = self._runtime.program(self._task.id)
+        if program is None or program.ended.is_set():
+            return None
+        members = program.members(await self._runtime.table.snapshot())
+        limit = self._task.spec.resources.limits.memory_bytes
+        return await self._runtime.in_thread(lambda: usage_of([m.pid for m in members], limit))
+
+    async def _planned(self) -> Program:
+        if self._plan is not None:
+            return self._plan
+        try:
+            # Awaited even if cancelled: otherwise the thread could write files after their removal.
+            plan = await to_the_end(
+                self._runtime.in_thread(lambda: self._runtime.plan(self._task, self._resources))
+            )
+        except OSError as error:
+            why = f"{error.strerror or error}{(error.filename and f': {error.filename}') or ''}"
+            raise TaskFailed(f"cannot prepare the task on node {self._runtime.hostname}: {why}") from error
+        self._plan = plan
+        return plan
+
+    async def _raise_for_end(self) -> None:
+        code, record = self._existing().exit_code or 0, self._runtime.record(self._task.id)
+        if record is not None and record.boot_id != self._runtime.boot_id:
+            has_exited = (self._directory / "exit").exists()
+            raise TaskInterrupted(
+                exit_message(code, HOST_SHUTDOWN if has_exited else "its node was restarted"), code
+            )
+        if code:
+            is_killed = self._runtime.cgroups.ran_out_of_memory(self._task.id)
+            raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
+
+    async def _health_output(self) -> str:
+        return self._check_output.decode(errors="replace")
+
+    def _existing(self) -> SupervisedProgram:
+        program = self._runtime.program(self._task.id)
+        if program is None:
+            raise TaskFailed(f"task: was not started on node {self._runtime.hostname}, or was removed")
+        return program
+
+    async def _told_to_end(self) -> SupervisedProgram | None:
+        """Prevents further starts and health checks. Returns the program if it was ever started."""
+        self._stopping.set()
+        if self._checking is not None:
+            # Not awaited: the check's command may be stuck.
+            self._checking.cancel()
+        if self._launching is not None:
+            await asyncio.wait([self._launching])
+        return self._runtime.program(self._task.id)
+
+    async def _begin_checking(self, check: HealthCheck, program: SupervisedProgram) -> None:
+        plan = await self._planned()
+        probe = replace(plan, command=check.command, resource_limits={}, cgroups=())
+
+        async def answers_well(timeout_seconds: float) -> bool:
+            self._check_output.clear()
+            try:
+                return (
+                    await run_briefly(probe, self._runtime.executor, timeout_seconds, self._check_output) == 0
+                )
+            except OSError:
+                # The daemon may have too many files open just now: the next checks are made all the same.
+                return False
+
+        program.became("healthy" if (self._directory / "healthy").exists() else "starting")
+        checking = first_of(keep_checking(check, answers_well, program), program.ended.wait())
+        self._checking = self._runtime.background.begin(checking)
+
+
+async def _run_out(execution: Execution) -> None:
+    """Waits until the command has ended, and drops its output."""
+    try:
+        while await execution.read() is not None:
+            pass
+    finally:
+        await execution.close()
+
+
+def remove_tree(directory: Path) -> None:
+    """Also removes directories that the task has made read-only, as Go does with downloaded modules."""
+    # Root needs no permission, and could be misled by a symlink that a task swaps in.
+    if os.geteuid() != 0:
+        for parent, names, _ in os.walk(directory):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    if not Path(parent, name).is_symlink():
+                        Path(parent, name).chmod(0o700)
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+def claimed_address(claims: Path, owner: str, task_id: str) -> str:
+    """A loopback address for the task alone; the same one for as long as its claim is in the directory.
+
+    Owners on one machine are kept apart by hashing. A rare collision fails one task, whose replacement
+    then gets another address. Raises TaskFailed if all that are tried are taken.
+    """
+    claims.mkdir(mode=0o700, parents=True, exist_ok=True)
+    start = int.from_bytes(hashlib.sha256(f"{owner}\0{task_id}".encode()).digest()[:8], "big")
+    usable = _ADDRESSES.num_addresses - 2
+    for attempt in range(min(_ADDRESSES_TRIED, usable)):
+        claim = claims / str(_ADDRESSES[1 + (start + attempt) % usable])
+        try:
+            with claim.open("x") as file:
+                file.write(task_id)
+        except FileExistsError:
+            if claim.read_text() != task_id:
+                continue
+        return claim.name
+    raise TaskFailed(f"no free loopback address in {_ADDRESSES} after {_ADDRESSES_TRIED} attempts")

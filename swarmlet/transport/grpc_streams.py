@@ -1,0 +1,92 @@
+"""Streaming to the other side of a gRPC call, so that whatever makes the messages ends with the call.
+
+Given to a stub, an asynchronous iterator is waited for by gRPC, and never closed, also after
+the call has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+import grpc.aio
+
+from swarmlet.util.task_set import cancel
+
+_FAILED_WRITE = "Internal error from Core"
+"""What gRPC says of it, and of nothing else."""
+
+
+@asynccontextmanager
+async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None, None]:
+    """Writes them beside the block; at its end the call is over, done or not."""
+    async with beside(call, _write_all(call, messages)):
+        yield
+
+
+@asynccontextmanager
+async def beside(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
+    """Works beside the block, and ends with it; when the work fails, so does the call."""
+    task = asyncio.create_task(work)
+    task.add_done_callback(lambda done: done.cancelled() or (done.exception() and call.cancel()))
+    try:
+        yield
+    finally:
+        call.cancel()
+        await cancel(task)
+
+
+async def _write_all(call: Any, messages: AsyncIterator[Any]) -> None:
+    async for message in messages:
+        await call.write(message)
+    await call.done_writing()
+
+
+class End:
+    """With what the other side ends a call that is still written to.
+
+    gRPC puts the failure of a write that comes later in its place, or tells of that failure first.
+    """
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._first: grpc.aio.AioRpcError | None = None
+        call.add_done_callback(self._take)
+
+    async def error(self) -> grpc.aio.AioRpcError | None:
+        """To be asked when the call is done; None: it was a success."""
+        found = self._first or await self._current()
+        while found.code() is grpc.StatusCode.INTERNAL and found.details() == _FAILED_WRITE:
+            await asyncio.sleep(0)
+            found = await self._current()
+        return None if found.code() is grpc.StatusCode.OK else found
+
+    def _take(self, _call: object) -> None:
+        # What is known needs no wait, and would be another thing after one.
+        try:
+            self._current().send(None)
+        except StopIteration as known:
+            self._first = known.value
+
+    async def _current(self) -> grpc.aio.AioRpcError:
+        call = self._call
+        return grpc.aio.AioRpcError(
+            await call.code(),
+            grpc.aio.Metadata(),
+            await call.trailing_metadata(),
+            await call.details(),
+            await call.debug_error_string(),
+        )
+
+
+def raise_if_cancelled() -> None:
+    """Within an `except CancelledError`: passes it on only if it is meant for this task.
+
+    gRPC raises the same for a call that another task of the session cancelled, as it does
+    for both when a reader and a writer wake too late at the same moment.
+    """
+    task = asyncio.current_task()
+    if task is None or task.cancelling():
+        raise

@@ -1,0 +1,288 @@
+"""The blocking caller's side, for commands: `BlockingChannel`, and `Stub`, a service by its methods' names.
+
+Nothing here imports gRPC, which takes longer than a whole command: a failure is a
+`CallFailed` with a code that has gRPC's names and numbers.
+
+Every call has a connection of its own, so calls may be made from several threads and
+one is ended by closing its connection.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Generic, TypeVar
+from weakref import WeakSet
+
+from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from swarmlet.api import pb
+from swarmlet.transport.framing import BrokenFrame
+from swarmlet.transport.ttrpc import frames
+from swarmlet.transport.ttrpc.frames import DEADLINE, Metadata
+
+LOST = "the connection to the daemon was lost"
+_READ_BYTES = 256 * 1024
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+Serialize = Callable[[Q], bytes]
+Deserialize = Callable[[bytes], A]
+
+
+class StatusCode(enum.Enum):
+    """gRPC's codes."""
+
+    OK = 0
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
+
+
+class CallFailed(Exception):
+    """A call that the other side refused, or that never had an answer, like gRPC's errors."""
+
+    def __init__(self, code: StatusCode, details: str, trailers: Metadata = ()) -> None:
+        super().__init__(f"{code.name}: {details}")
+        self._code = code
+        self._details = details
+        self._trailers = tuple(trailers)
+
+    def code(self) -> StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def trailing_metadata(self) -> tuple[Any, ...]:
+        """Pairs of strings."""
+        return self._trailers
+
+    @classmethod
+    def payload_of(cls, answer: frames.Frame) -> bytes:
+        """The payload of a response. Raises this class if it is a refusal, or BrokenFrame."""
+        try:
+            response = pb.CallResponse.FromString(answer.content)
+        except (DecodeError, ValueError) as error:
+            raise BrokenFrame(f"invalid response: {error}") from error
+        if response.status.code:
+            code = next((c for c in StatusCode if c.value == response.status.code), StatusCode.UNKNOWN)
+            raise cls(code, response.status.message, [(t.key, t.value) for t in response.trailers])
+        return response.payload
+
+
+class BlockingChannel:
+    """To one socket. Calls raise CallFailed."""
+
+    def __init__(self, socket: str | os.PathLike[str], *, answer_bytes_max: int | None = None) -> None:
+        """A longer answer to a call that is no stream is a failure, as gRPC's limit has it."""
+        self._socket = socket
+        self._answer_bytes_max = answer_bytes_max
+        self._connections: WeakSet[_Connection] = WeakSet()
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        """Fails the calls that are under way in other threads."""
+        with self._lock:
+            for connection in self._connections:
+                connection.shut()
+
+    def _connect(self, timeout: float | None) -> _Connection:
+        connection = _Connection(self._socket, timeout)
+        with self._lock:
+            self._connections.add(connection)
+        return connection
+
+    def unary_unary(
+        self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
+    ) -> Callable[..., A]:
+        def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> A:
+            with self._connect(timeout) as connection:
+                connection.begin(path, request_serializer(request), metadata)
+                answer = connection.answer()
+            if self._answer_bytes_max is not None and len(answer) > self._answer_bytes_max:
+                raise CallFailed(StatusCode.RESOURCE_EXHAUSTED, f"an answer of {len(answer)} bytes")
+            return response_deserializer(answer)
+
+        return call
+
+    def unary_stream(
+        self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
+    ) -> Callable[..., StreamCall[A]]:
+        def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[A]:
+            connection = self._connect(timeout)
+            connection.begin(path, request_serializer(request), metadata)
+            return StreamCall(connection, response_deserializer)
+
+        return call
+
+    def stream_unary(
+        self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
+    ) -> Callable[..., A]:
+        def call(requests: Iterable[Q], *, timeout: float | None = None, metadata: Metadata = ()) -> A:
+            with self._connect(timeout) as connection:
+                connection.begin(path, b"", metadata, is_streaming=True)
+                connection.upload(request_serializer(request) for request in requests)
+                return response_deserializer(connection.answer())
+
+        return call
+
+    def stream_stream(
+        self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
+    ) -> Callable[..., StreamCall[A]]:
+        def call(requests: Iterable[Q], *, metadata: Metadata = ()) -> StreamCall[A]:
+            """Takes the requests in a thread of its own, which ends with them or after the call's end."""
+            connection = self._connect(None)
+            connection.begin(path, b"", metadata, is_streaming=True)
+            payloads = (request_serializer(request) for request in requests)
+            threading.Thread(target=connection.upload_beside, args=(payloads,), daemon=True).start()
+            return StreamCall(connection, response_deserializer)
+
+        return call
+
+
+class Stub:
+    """The methods of a service as attributes, as a generated stub has them; made when they are asked for."""
+
+    def __init__(self, channel: BlockingChannel, service: ServiceDescriptor) -> None:
+        self._channel = channel
+        self._service = service
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method: MethodDescriptor | None = self._service.methods_by_name.get(name)
+        if method is None:
+            raise AttributeError(f"{self._service.full_name} has no method {name}")
+        sends = "stream" if method.client_streaming else "unary"
+        answers = "stream" if method.server_streaming else "unary"
+        make = getattr(self._channel, f"{sends}_{answers}")
+        called: Callable[..., Any] = make(
+            f"/{self._service.full_name}/{name}",
+            GetMessageClass(method.input_type).SerializeToString,
+            GetMessageClass(method.output_type).FromString,
+        )
+        return called
+
+
+class StreamCall(Generic[A]):
+    """The responses of a call. `cancel` ends it, also from another thread."""
+
+    def __init__(self, connection: _Connection, deserialize: Deserialize[A]) -> None:
+        self._connection = connection
+        self._deserialize = deserialize
+
+    def __iter__(self) -> Iterator[A]:
+        with self._connection as connection:
+            while (frame := connection.next_frame()).kind == frames.DATA:
+                if not frame.flags & frames.NO_DATA:
+                    yield self._deserialize(frame.content)
+            CallFailed.payload_of(frame)
+
+    def cancel(self) -> None:
+        self._connection.shut()
+
+
+class _Connection:
+    def __init__(self, path: str | os.PathLike[str], timeout: float | None) -> None:
+        self._deadline = None if timeout is None else time.monotonic() + timeout
+        self._splitter = frames.Splitter()
+        self._taken: list[frames.Frame] = []
+        self._socket = socket.socket(socket.AF_UNIX)
+        try:
+            self._socket.settimeout(timeout)
+            self._socket.connect(str(path))
+        except OSError as error:
+            self._socket.close()
+            text = f"failed to connect to {path}: {error.strerror or error}"
+            raise CallFailed(StatusCode.UNAVAILABLE, text) from error
+
+    def __enter__(self) -> _Connection:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._socket.close()
+
+    def begin(self, path: str, payload: bytes, metadata: Metadata, *, is_streaming: bool = False) -> None:
+        timeout = self._left()
+        frame = frames.request_frame(
+            1, path, payload, timeout=timeout, metadata=metadata, is_streaming=is_streaming
+        )
+        self._send(frame)
+
+    def upload(self, payloads: Iterable[bytes]) -> None:
+        """Sends all; stops early when the other side has answered already."""
+        for payload in payloads:
+            try:
+                self._send(frames.encode(1, frames.DATA, payload))
+            except CallFailed as failure:
+                if failure.code() is StatusCode.UNAVAILABLE:
+                    return
+                raise
+        self._send(frames.encode(1, frames.DATA, b"", frames.REMOTE_CLOSED | frames.NO_DATA))
+
+    def upload_beside(self, payloads: Iterable[bytes]) -> None:
+        """Like `upload`, while another thread waits for the answer; a failure ends its wait."""
+        try:
+            self.upload(payloads)
+        except CallFailed:
+            self.shut()
+
+    def answer(self) -> bytes:
+        return CallFailed.payload_of(self.next_frame())
+
+    def next_frame(self) -> frames.Frame:
+        while not self._taken:
+            try:
+                self._socket.settimeout(self._left())
+                data = self._socket.recv(_READ_BYTES)
+                self._taken.extend(self._splitter.feed(data))
+            except TimeoutError:
+                raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE) from None
+            except (OSError, BrokenFrame) as error:
+                raise CallFailed(StatusCode.UNAVAILABLE, f"{LOST}: {error}") from error
+            if not data:
+                raise CallFailed(StatusCode.UNAVAILABLE, LOST)
+        return self._taken.pop(0)
+
+    def shut(self) -> None:
+        try:
+            self._socket.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            # It is closed already.
+            return
+
+    def _send(self, data: bytes) -> None:
+        try:
+            self._socket.settimeout(self._left())
+            self._socket.sendall(data)
+        except TimeoutError:
+            raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE) from None
+        except OSError as error:
+            raise CallFailed(StatusCode.UNAVAILABLE, f"{LOST}: {error.strerror}") from error
+
+    def _left(self) -> float | None:
+        """Seconds; raises CallFailed when there are none, as 0 would mean not to wait at all."""
+        if self._deadline is None:
+            return None
+        left = self._deadline - time.monotonic()
+        if left <= 0:
+            raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE)
+        return left

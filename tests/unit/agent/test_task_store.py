@@ -1,0 +1,47 @@
+"""What an agent notes of its tasks, and what a loss of power makes of it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from swarmlet.agent.task_store import FileJournal
+from tests.builders import a_service, a_task
+
+
+def test_what_was_put_is_loaded_until_it_is_removed(tmp_path: Path) -> None:
+    journal = FileJournal(tmp_path)
+    kept, removed = a_task(a_service()), a_task(a_service())
+
+    for task in (kept, removed):
+        journal.put(task)
+    journal.remove(removed.id)
+
+    assert FileJournal(tmp_path).load() == [kept]
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\xff\xff", a_task(a_service()).SerializeToString()])
+def test_a_file_that_a_loss_of_power_damaged_is_told_of_once(tmp_path: Path, content: bytes) -> None:
+    journal = FileJournal(tmp_path)
+    kept = a_task(a_service())
+    journal.put(kept)
+    (tmp_path / "damaged.task").write_bytes(content)
+
+    with capture_logs() as first:
+        loaded = journal.load()
+    with capture_logs() as second:
+        loaded_again = journal.load()
+
+    assert loaded == loaded_again == [kept]
+    assert ["damaged" in str(line["path"]) for line in first] == [True]
+    assert second == []
+
+
+def test_a_file_that_was_being_written_is_gone(tmp_path: Path) -> None:
+    (tmp_path / "half.new").write_bytes(b"")
+
+    FileJournal(tmp_path).load()
+
+    assert list(tmp_path.iterdir()) == []

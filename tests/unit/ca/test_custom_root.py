@@ -1,0 +1,92 @@
+"""A root that the user brings: what is taken, and what is said of what is not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.ca.custom_root import provided_root
+from swarmlet.ca.root import SigningKey, root_digest
+from tests.unit.ca.roots import NOW, ecdsa, pem_of, root_of, rsa_key
+
+KEY = ecdsa()
+KEY_PEM = pem_of(KEY)
+GOOD = root_of(KEY)
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        lambda: KEY,
+        lambda: ecdsa(ec.SECP384R1()),
+        lambda: ecdsa(ec.SECP521R1()),
+        lambda: rsa_key(2048),
+        lambda: rsa_key(3072),
+    ],
+)
+def test_roots_of_every_usual_kind_are_taken(key: Callable[[], SigningKey]) -> None:
+    made = key()
+    certificate = root_of(made)
+
+    root = provided_root(b"a comment\n" + certificate, pem_of(made), NOW)
+
+    assert root.certificate_pem == certificate
+    assert root.digest() == root_digest(certificate)
+
+
+@pytest.mark.parametrize(
+    ("certificate", "text"),
+    [
+        (b"", "cert must also be provided"),
+        (b"nonsense", "not valid PEM"),
+        (GOOD[:200], "not valid PEM"),
+        (GOOD + GOOD, "cannot contain multiple certificates"),
+        (b"#" * (65 << 10), "larger than"),
+        (root_of(KEY, signer=ecdsa()), "not self-signed"),
+        (root_of(KEY, is_ca=False), "not one of a CA"),
+        (root_of(KEY, path_length=0), "pathlen:0"),
+        (root_of(KEY, signs=False), "keyCertSign"),
+        (root_of(KEY, name=""), "no subject"),
+        (root_of(KEY, identifier=b""), "no subject key identifier"),
+        (root_of(KEY, ends=NOW - timedelta(minutes=1)), "expired at"),
+        (root_of(KEY, ends=NOW + timedelta(days=300)), "expires too soon"),
+        (root_of(KEY, begins=NOW + timedelta(days=1)), "not valid before"),
+        (
+            root_of(KEY, extra=x509.NameConstraints([x509.DNSName("example.org")], None)),
+            "critical extension",
+        ),
+    ],
+)
+def test_a_certificate_that_cannot_be_a_swarms_root_is_refused(certificate: bytes, text: str) -> None:
+    with pytest.raises(InvalidArgument, match=text):
+        provided_root(certificate, KEY_PEM, NOW)
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        (b"", "needs its key"),
+        (b"nonsense", "not a private key"),
+        (GOOD, "not a private key"),
+        (KEY_PEM[:100], "not a private key"),
+        (pem_of(ecdsa()), "does not belong"),
+        (pem_of(KEY, password=b"secret"), "encrypted"),
+        (pem_of(rsa_key(1024)), "2048 bits"),
+        (pem_of(ed25519.Ed25519PrivateKey.generate()), "RSA .* or ECDSA"),
+        (pem_of(ecdsa(ec.SECP256K1())), "P-256"),
+    ],
+    # Keys are made anew in every process; what a test is called is not.
+    ids=["none", "nonsense", "certificate", "cut", "other", "encrypted", "short", "ed25519", "secp256k1"],
+)
+def test_a_key_that_cannot_sign_is_refused_without_being_shown(key: bytes, text: str) -> None:
+    with pytest.raises(InvalidArgument, match=text) as refused:
+        provided_root(GOOD, key, NOW)
+
+    body = "".join(key.decode().splitlines()[1:-1])
+    assert not body or body[:20] not in str(refused.value)
+    assert body[:20] not in repr(refused.value.__cause__) or not body

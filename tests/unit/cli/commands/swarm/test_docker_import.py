@@ -1,0 +1,127 @@
+"""`swarmlet swarm import` against the real Control, of what Docker 20.10 said of a swarm."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api.docker_json import to_docker
+from swarmlet.api.networks import PREDEFINED_LABEL
+from swarmlet.cli.commands.swarm.docker_import import read
+from swarmlet.cli.errors import CliError
+from tests.builders import a_network, a_secret
+from tests.unit.cli.cluster import Cluster, served
+from tests.unit.control.fakes import make_desk
+
+FILE = Path(__file__).with_name("dockerswarm.json")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    found = Cluster(
+        tmp_path / "s.sock",
+        make_desk(a_secret("db_password"), a_network("host", labels={PREDEFINED_LABEL: "true"})),
+    )
+    with served(found):
+        yield found
+
+
+def test_networks_configs_and_services_are_made_again(cluster: Cluster) -> None:
+    said = cluster.run("swarm", "import", str(FILE)).output
+
+    assert said == "Created network back\nCreated config motd\nCreated service shop\n"
+    (service,) = cluster.view.services
+    spec = service.spec.task_template
+    network = cluster.view.networks.by_name("back")
+    config, secret = cluster.view.configs.by_name("motd"), cluster.view.secrets.by_name("db_password")
+    assert network is not None and config is not None and secret is not None
+    assert network.spec.attachable and network.spec.ipam_options.configs[0].subnet == "10.50.0.0/24"
+    assert config.spec.data == b"hello there"
+    assert [(each.target, list(each.aliases)) for each in spec.networks] == [(network.id, ["store"])]
+    assert [each.config_id for each in spec.container_spec.configs] == [config.id]
+    assert [each.secret_id for each in spec.container_spec.secrets] == [secret.id]
+    assert spec.container_spec.env == ["A=b"]
+    assert to_docker(service.spec.endpoint_spec)["Ports"][1]["PublishMode"] == "host"
+
+
+def test_a_service_on_the_hosts_network_stays_there(cluster: Cluster) -> None:
+    """As with node exporters: `docker network ls` hides that network, and `inspect` tells it by its id."""
+    hosts = {
+        "Name": "host",
+        "Id": "kvlk80a0od6mx0rucn9er10zf",
+        "Scope": "swarm",
+        "Driver": "host",
+        "EnableIPv6": False,
+        "IPAM": {"Driver": "", "Options": None, "Config": []},
+        "Internal": False,
+        "Attachable": False,
+        "Ingress": False,
+        "Options": None,
+        "Labels": {"com.docker.swarm.predefined": "true"},
+    }
+    exporter = {
+        "Spec": {
+            "Name": "exporter",
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": "exporter:1"},
+                "Networks": [{"Target": hosts["Id"]}],
+            },
+            "Mode": {"Global": {}},
+        }
+    }
+
+    said = cluster.run("swarm", "import", "-", input=json.dumps([hosts]) + json.dumps([exporter])).output
+
+    assert said == "Created service exporter\n"
+    service, network = cluster.view.services.by_name("exporter"), cluster.view.networks.by_name("host")
+    assert [each.target for each in service.spec.task_template.networks] == [network.id]
+
+
+def test_a_second_import_changes_nothing(cluster: Cluster) -> None:
+    cluster.run("swarm", "import", str(FILE))
+
+    said = cluster.run("swarm", "import", "-", input=FILE.read_text()).output
+
+    assert said == "Network back already exists\nConfig motd already exists\nService shop already exists\n"
+
+
+def test_missing_secrets_are_named_before_anything_is_made(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / "s.sock", make_desk())
+    with served(cluster):
+        result = cluster.run("swarm", "import", str(FILE))
+
+    assert result.exit_code == 1
+    assert "secrets that the services use are missing: db_password;" in result.output
+    assert [*cluster.view.services, *cluster.view.configs] == []
+
+
+def test_a_service_without_its_network_says_what_to_add() -> None:
+    only_service = FILE.read_text().partition("]\n[")[2].partition("]\n[")[2]
+
+    with pytest.raises(CliError, match='add the output of "docker network inspect hihp'):
+        read(f"[{only_service}")
+
+
+@pytest.mark.parametrize(
+    "text", ["no", "{}", "[1]", '[{"Driver": "overlay"}]', '[{"Spec": {"TaskTemplate": 1}}]']
+)
+def test_what_docker_does_not_print_is_refused(text: str) -> None:
+    with pytest.raises(CliError, match='this is not what "docker inspect" prints'):
+        read(text)
+
+
+def test_a_refused_object_does_not_keep_the_others_from_being_made(tmp_path: Path, cluster: Cluster) -> None:
+    *others, shop = json.loads(FILE.read_text().replace("]\n[", ","))
+    names = ("bad name", "last")
+    services = [{**shop, "Spec": {**shop["Spec"], "Name": name, "EndpointSpec": {}}} for name in names]
+    file = tmp_path / "docker.json"
+    file.write_text(json.dumps([*others, *services]))
+
+    done = cluster.run("swarm", "import", str(file))
+
+    assert done.exit_code == 1
+    assert "failed to create service bad name: " in done.output
+    assert [service.spec.name for service in cluster.view.services] == ["last"]

@@ -1,0 +1,455 @@
+"""When a command that waits is over: the same rule for all of them."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.revision import Revision
+from swarmlet.cli.wait.convergence import NotConverged
+from swarmlet.cli.wait.timeout import Patience, parse_wait_timeout
+from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task
+from tests.unit.cli.watched import Watched
+
+FAILED, COMPLETE, PENDING = pb.TASK_STATE_FAILED, pb.TASK_STATE_COMPLETE, pb.TASK_STATE_PENDING
+GONE = pb.TASK_STATE_SHUTDOWN
+
+
+def updating(
+    state: pb.UpdateState.ValueType, *, message: str = "", image: str = "nginx:2", revision: int = 2
+) -> pb.Service:
+    changed = service(replicas=2, version=6, image=image)
+    changed.spec_version.index = revision
+    changed.previous_spec.name = "web"
+    changed.update_status.state = state
+    changed.update_status.message = message
+    return changed
+
+
+def everywhere(*constraints: str) -> pb.Service:
+    found = service()
+    getattr(found.spec.mode, "global").SetInParent()
+    found.spec.task_template.placement.constraints.extend(constraints)
+    return found
+
+
+def one_shot(condition: pb.RestartCondition.ValueType = pb.RESTART_CONDITION_ON_FAILURE) -> pb.Service:
+    found = service(replicas=1)
+    found.spec.task_template.restart_policy.condition = condition
+    return found
+
+
+def ended(found: pb.Service, state: pb.TaskState.ValueType, **fields: object) -> pb.Task:
+    built = task(1, state, desired=GONE, **fields)  # type: ignore[arg-type]
+    built.spec.CopyFrom(found.spec.task_template)
+    return built
+
+
+# ---- done
+
+
+def test_a_task_has_to_run_for_the_monitors_time() -> None:
+    watched = Watched()
+    created = service(replicas=1)
+
+    early = watched.see(created, task(1))
+    still_early = watched.see(after=4.9)
+    done = watched.see(after=0.2)
+
+    assert (early, still_early, done) == (False, False, True)
+    assert watched.text == lines(
+        "overall progress: 1 out of 1 tasks",
+        "1/1:  ",
+        "verify: Waiting 5 seconds to verify that tasks are stable...",
+        "verify: Service converged",
+    )
+
+
+def test_the_service_says_for_how_long_a_task_is_watched() -> None:
+    watched = Watched()
+    quick = service(replicas=1)
+    quick.spec.update_config.monitor_ns = 2 * 10**9
+
+    assert not watched.see(quick, task(1))
+    assert watched.see(after=2.1)
+
+
+def test_what_has_run_for_long_is_not_watched_again() -> None:
+    old = task(1)
+    old.running_since.FromSeconds(5000)
+
+    assert Watched(is_changed=False, wall_clock=5006).see(service(replicas=1), old)
+    assert not Watched(is_changed=False, wall_clock=5003).see(service(replicas=1), old)
+
+
+@pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_ON_FAILURE, pb.RESTART_CONDITION_NONE])
+def test_a_one_shot_service_is_done_when_it_has_ended_with_0(
+    condition: pb.RestartCondition.ValueType,
+) -> None:
+    migration = one_shot(condition)
+    watched = Watched()
+
+    watched.see(migration, ended(migration, COMPLETE))
+
+    assert watched.see(after=1)
+
+
+def test_there_is_nothing_to_wait_for_without_replicas() -> None:
+    watched = Watched()
+    watched.see(service(replicas=0))
+
+    assert watched.see(after=1)
+    assert watched.text == "Nothing to wait for: it has 0 replicas\n"
+
+
+def test_scaling_to_zero_waits_for_the_tasks_of_nodes_that_are_up() -> None:
+    up, down = node(1, "one"), node(2, "two")
+    down.status.state = pb.NODE_STATE_DOWN
+    stopping, lost = (task(slot, desired=pb.TASK_STATE_REMOVE) for slot in (1, 2))
+    stopping.node_id, lost.node_id = up.id, down.id
+    watched = Watched(up, down)
+    watched.see(service(replicas=0), stopping, lost)
+
+    assert not watched.see(after=5)
+    stopping.status.state = pb.TASK_STATE_SHUTDOWN
+    assert watched.see(stopping)
+    assert "Nothing to wait for" not in watched.text
+
+
+def test_a_global_service_that_no_node_is_to_run_is_done() -> None:
+    drained, down, other = node(1, "one"), node(2, "two"), node(2, "three")
+    drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    down.status.state = pb.NODE_STATE_DOWN
+    other.id = "other"
+    watched = Watched(drained, down, other)
+    watched.see(everywhere("node.labels.x==y"))
+
+    assert watched.see(after=1)
+    assert watched.text == (
+        "Nothing to wait for: no node can run it: 1 drained, 1 down, 1 not satisfying node.labels.x==y\n"
+    )
+
+
+def test_a_global_service_is_waited_for_on_every_node_by_its_name() -> None:
+    watched = Watched(node(1, "one"), node(2, "two"))
+    failing = task(0, FAILED, identifier="b", node=NODE_IDS[1], err="no such image")
+
+    watched.see(everywhere(), task(0, identifier="a", node=NODE_IDS[0]))
+    watched.see(failing)
+    watched.see(task(0, identifier="c", node=NODE_IDS[1], age_seconds=0), after=1)
+    done = watched.see(after=5)
+
+    assert done
+    assert watched.text == lines(
+        "overall progress: 1 out of 2 tasks",
+        "two: failed, tried again every 5s: no such image",
+        "overall progress: 2 out of 2 tasks",
+        "verify: Service converged",
+    )
+
+
+def test_what_a_follower_still_shows_of_before_the_change_does_not_count() -> None:
+    watched = Watched(version=6)
+
+    early = watched.see(service(replicas=1, version=5), task(1))
+    watched.see(service(replicas=1, version=6), after=5)
+    late = watched.see(after=6)
+
+    assert (early, late) == (False, True)
+
+
+def test_the_cluster_has_a_moment_to_begin_with_an_update() -> None:
+    """Where only the placement changed, tasks suit the service until the cluster has looked."""
+    old = task(1)
+    old.running_since.FromSeconds(1000)
+    watched = Watched(wall_clock=2000)
+
+    assert not watched.see(service(replicas=1), old)
+    assert watched.see(after=1)
+
+
+def test_an_update_is_over_when_the_cluster_says_so() -> None:
+    watched = Watched(version=6, revision=2)
+    new = [task(n, identifier=f"n{n}", revision=2, image="nginx:2") for n in (1, 2)]
+
+    steps = [
+        watched.see(updating(pb.UPDATE_STATE_NONE), task(1), task(2)),
+        watched.see(updating(pb.UPDATE_STATE_UPDATING), new[0]),
+        watched.see(new[1]),
+        watched.see(after=2),
+        watched.see(updating(pb.UPDATE_STATE_COMPLETED)),
+    ]
+
+    assert steps == [False, False, False, False, True]
+    assert watched.text == lines(
+        "overall progress: 0 out of 2 tasks",
+        "1/2:  ",
+        "2/2:  ",
+        "overall progress: 1 out of 2 tasks",
+        "overall progress: 2 out of 2 tasks",
+        "verify: Waiting 5 seconds to verify that tasks are stable...",
+        "verify: Service converged",
+    )
+
+
+def test_an_update_may_tolerate_failures() -> None:
+    watched = Watched(version=6, revision=2)
+    tolerant = updating(pb.UPDATE_STATE_UPDATING)
+    tolerant.spec.update_config.max_failure_ratio = 0.5
+    watched.see(
+        tolerant,
+        task(1, identifier="a", revision=2, image="nginx:2"),
+        task(2, FAILED, identifier="b", revision=2, image="nginx:2"),
+    )
+    tolerant.update_status.state = pb.UPDATE_STATE_COMPLETED
+
+    assert watched.see(tolerant, after=5)
+
+
+# ---- failed
+
+
+def test_a_command_that_fails_after_a_moment_has_not_converged() -> None:
+    watched = Watched()
+    watched.see(service(replicas=1), task(1))
+
+    done = watched.see(task(1, FAILED, err="task: non-zero exit (1)"), after=3)
+
+    assert not done
+    assert watched.text.endswith(
+        lines(
+            "overall progress: 0 out of 1 tasks",
+            "1/1: failed, tried again every 5s: task: non-zero exit (1)",
+            "verify: Detected task failure",
+        )
+    )
+
+
+def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
+    watched = Watched(patience=Patience(60))
+    reason = "No such image: " + 30 * "very/" + "long:1"
+    watched.see(service(replicas=1), task(1, pb.TASK_STATE_REJECTED, identifier="t0", err=reason))
+    for attempt in range(1, 7):
+        watched.see(task(1, identifier=f"t{attempt}", age_seconds=4), after=5)
+        watched.see(task(1, FAILED, identifier=f"t{attempt}", age_seconds=4, err=reason), after=4.5)
+
+    with pytest.raises(NotConverged) as raised:
+        watched.see(after=9)
+
+    assert str(raised.value) == (
+        f"web.1: failed, tried again every 5s: {reason}\n"
+        "Gave up waiting for service web after 1m without progress (--wait-timeout). The cluster keeps "
+        "trying: see `swarmlet service ps web`"
+    )
+
+
+def test_a_command_that_ends_at_once_is_told_as_what_it_is() -> None:
+    watched = Watched()
+
+    watched.see(service(replicas=1), task(1, COMPLETE))
+
+    assert "1/1: ended, tried again every 5s: its command ended with exit code 0" in watched.text
+
+
+def test_what_no_node_can_take_ends_the_wait_and_is_told_meanwhile() -> None:
+    watched = Watched(patience=Patience(60))
+    reason = (
+        "no suitable node (scheduling constraints not satisfied on 3 nodes: node.labels.disk==ssd, "
+        "node.labels.zone==east (1 node))"
+    )
+    waiting = [task(n, PENDING, node="", err=reason) for n in range(1, 6)]
+
+    watched.see(service(replicas=5), *waiting)
+
+    assert f"1/5: {reason}\n" in watched.text
+    assert not watched.see(after=59)
+    with pytest.raises(
+        NotConverged, match=r"^web\.1, web\.2, web\.3 and 2 more: no suitable node \(scheduling"
+    ):
+        watched.see(after=1)
+
+
+def test_progress_renews_the_patience() -> None:
+    watched = Watched(patience=Patience(60))
+    watched.see(service(replicas=2), *(task(n, PENDING, node="", err="no room") for n in (1, 2)))
+    watched.see(task(1), after=50)
+
+    assert not watched.see(after=50)
+    with pytest.raises(NotConverged, match=r"^web\.2: no room"):
+        watched.see(after=60)
+
+
+def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_otherwise() -> None:
+    pulling = task(1, pb.TASK_STATE_PREPARING)
+    pulling.status.message = "pulling image big:1"
+    patient, impatient = Watched(), Watched(patience=parse_wait_timeout("5m"))
+
+    for watched in (patient, impatient):
+        watched.see(service(replicas=1), pulling)
+        watched.see(after=200)
+
+    assert patient.text.endswith("1/1: preparing (pulling image big:1)\n")
+    assert not patient.see(after=3600)
+    with pytest.raises(NotConverged, match=r"^web\.1: preparing \(pulling image big:1\)\nGave up"):
+        impatient.see(after=100)
+
+
+def test_an_update_that_pauses_between_tasks_is_no_lack_of_progress() -> None:
+    watched = Watched(version=6, revision=2, patience=parse_wait_timeout("10s"))
+    watched.see(
+        updating(pb.UPDATE_STATE_UPDATING), task(1, identifier="n", revision=2, image="nginx:2"), task(2)
+    )
+
+    assert not watched.see(after=6)
+    assert not watched.see(after=3600)
+
+
+def test_a_failure_that_nothing_replaces_ends_the_wait() -> None:
+    once = one_shot(pb.RESTART_CONDITION_NONE)
+    watched = Watched()
+    watched.see(once, ended(once, FAILED, err="task: non-zero exit (3)"))
+
+    with pytest.raises(
+        NotConverged, match=r"^web\.1: failed and is not restarted: task: non-zero exit \(3\)$"
+    ):
+        watched.see(after=1)
+    assert "tried again" not in watched.text
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "web.1: No such image: busybox:1.99",
+        # As managers of the first release say it.
+        f"update paused due to failure or early termination of task {'bad'.ljust(25, '0')}",
+    ],
+)
+def test_a_paused_update_is_told_by_its_cause_once_and_the_way_back(message: str) -> None:
+    watched = Watched(version=6, revision=2)
+    reason = "No such image: busybox:1.99"
+    failed = task(1, pb.TASK_STATE_REJECTED, identifier="bad", revision=2, err=reason)
+    other = task(2, pb.TASK_STATE_REJECTED, identifier="worse", revision=2, err="out of luck")
+
+    with pytest.raises(NotConverged) as raised:
+        watched.see(failed, other, updating(pb.UPDATE_STATE_PAUSED, message=message))
+
+    assert str(raised.value) == (
+        "web.1: No such image: busybox:1.99. The update is paused: "
+        "go back with `swarmlet service rollback web`"
+    )
+
+
+def test_an_update_that_cannot_be_rolled_back_advises_no_rollback() -> None:
+    message = "web.1: task: non-zero exit (1). It cannot be rolled back: secret s1 was removed"
+
+    with pytest.raises(NotConverged) as raised:
+        Watched(version=6, revision=2).see(updating(pb.UPDATE_STATE_PAUSED, message=message))
+
+    assert str(raised.value) == f"{message}. The update is paused: see `swarmlet service ps web`"
+
+
+def test_an_update_that_was_rolled_back_has_failed() -> None:
+    watched = Watched(version=6, revision=2)
+    failed = task(1, FAILED, identifier="bad", revision=2, image="nginx:2", err="task: non-zero exit (1)")
+    watched.see(updating(pb.UPDATE_STATE_UPDATING), failed)
+    message = "web.1: task: non-zero exit (1)"
+    back = updating(pb.UPDATE_STATE_ROLLBACK_STARTED, message=message, image="nginx:1", revision=3)
+    assert not watched.see(back, task(1, identifier="c", revision=3), task(2))
+    back.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+    with pytest.raises(NotConverged) as raised:
+        watched.see(back)
+
+    assert "overall progress: rolling back update: 2 out of 2 tasks\n" in watched.text
+    assert str(raised.value) == (
+        "web.1: task: non-zero exit (1). The update was rolled back: service web is as before"
+    )
+
+
+def test_a_rollback_that_was_asked_for_is_done() -> None:
+    watched = Watched(version=6, revision=3)
+    back = updating(pb.UPDATE_STATE_ROLLBACK_STARTED, message="manually requested rollback", revision=3)
+    new = [task(n, identifier=f"n{n}", revision=3, image="nginx:2") for n in (1, 2)]
+    watched.see(back, *new)
+    back.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+    assert watched.see(back)
+
+
+def test_a_rollback_of_last_week_is_no_failure_of_today() -> None:
+    watched = Watched(version=6, revision=3, wall_clock=2000, is_changed=False)
+    before = updating(pb.UPDATE_STATE_ROLLBACK_COMPLETED, message="rollback completed", revision=3)
+    running = [task(n, revision=3, image="nginx:2") for n in (1, 2)]
+    for each in running:
+        each.running_since.FromSeconds(1000)
+
+    assert watched.see(before, *running)
+
+
+def test_failures_of_a_revision_that_is_gone_back_to_do_not_count() -> None:
+    """After one, two and one again, the failures of the first time are history."""
+    watched = Watched(version=6, revision=3)
+    once_more = updating(pb.UPDATE_STATE_NONE, image="nginx:1", revision=3)
+    history = task(1, FAILED, identifier="a", desired=GONE, revision=1, err="then")
+    between = task(1, identifier="b", revision=2, image="nginx:2")
+
+    watched.see(once_more, history, between, task(2))
+
+    assert not watched.see(after=3)
+    assert "then" not in watched.text
+
+
+def test_a_removed_service_ends_the_wait() -> None:
+    watched = Watched()
+    (event,) = seen(service()).events
+    event.kind = pb.CHANGE_KIND_DELETE
+
+    with pytest.raises(NotConverged, match="was removed"):
+        watched.convergence.take(event)
+
+
+# ---- details
+
+
+def test_more_than_twenty_tasks_have_no_lines_of_their_own() -> None:
+    watched = Watched()
+
+    watched.see(service(replicas=25), *(task(n, identifier=f"t{n}x") for n in range(1, 26)))
+    done = watched.see(after=5)
+
+    assert done
+    assert watched.text == lines(
+        "overall progress: 25 out of 25 tasks",
+        "verify: Waiting 5 seconds to verify that tasks are stable...",
+        "verify: Service converged",
+    )
+
+
+def test_scaling_leaves_tasks_of_the_revision_before_up_to_date() -> None:
+    scaled = service(replicas=5)
+    scaled.spec_version.index = 2
+
+    revision = Revision(scaled, {}.get)
+    assert not revision.is_outdated(task(1, revision=1))
+    assert revision.is_outdated(task(1, revision=1, image="nginx:0"))
+
+
+def test_a_task_stays_where_its_node_suits_the_new_constraints() -> None:
+    moved = service()
+    moved.spec_version.index = 2
+    moved.spec.task_template.placement.constraints.append("node.hostname==one")
+
+    revision = Revision(moved, {found.id: found for found in (node(1, "one"), node(2, "two"))}.get)
+    assert not revision.is_outdated(task(1, revision=1, node=NODE_IDS[0]))
+    assert revision.is_outdated(task(1, revision=1, node=NODE_IDS[1]))
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds", "shown"),
+    [("90", 90, "1m30s"), ("2m", 120, "2m"), ("1h", 3600, "1h"), ("0", float("inf"), "")],
+)
+def test_the_patience_is_a_duration_or_seconds(text: str, seconds: float, shown: str) -> None:
+    patience = parse_wait_timeout(text)
+
+    assert patience.seconds == seconds
+    assert not shown or str(patience) == shown

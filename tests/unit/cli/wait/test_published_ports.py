@@ -1,0 +1,63 @@
+"""A command that changed published ports ends when all nodes answer on them, or says which do not."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.cli.wait import published_ports as publication
+from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, seen, service, task
+
+
+@pytest.fixture(autouse=True)
+def running(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publication, "PUBLISHED_SECONDS_MAX", 1.0)
+    monkeypatch.setattr(publication, "LISTENING_SECONDS_MAX", 0.1)
+    daemon.nodes = [pb.Node(id=NODE_IDS[0], description=pb.NodeDescription(hostname="alpha"))]
+    daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
+
+
+def create(daemon: FakeDaemon, *findings: pb.NetworkFinding) -> tuple[int, str]:
+    published = service(replicas=1)
+    published.endpoint.ports.add(target_port=80, published_port=8080)
+    daemon.watch = [seen(published, task(1), snapshot=True)]
+    daemon.diagnosis = [pb.DiagnoseNetworksResponse(diagnosis=pb.NetworkDiagnosis(findings=findings))]
+    result = daemon.run("service", "create", "-q", "--name", "web", "-p", "8080:80", "nginx")
+    (*_, asked) = daemon.asked(pb.DiagnoseNetworksRequest)
+    assert (asked.reference, asked.published_ports) == (SERVICE_ID, True)
+    return result.exit_code, result.stderr
+
+
+def test_a_node_that_does_not_answer_is_named_with_the_reason(daemon: FakeDaemon) -> None:
+    finding = pb.NetworkFinding(
+        kind="unpublished-port", node_id=NODE_IDS[0], text="port 8080 does not answer"
+    )
+
+    assert create(daemon, finding) == (1, "alpha: port 8080 does not answer\n")
+    assert len(daemon.asked(pb.DiagnoseNetworksRequest)) > 1
+
+
+def test_that_no_task_listens_is_told_and_no_failure(daemon: FakeDaemon) -> None:
+    finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
+
+    assert create(daemon, finding, finding) == (0, "Warning: nothing listens; listen\n")
+
+
+def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publication, "LISTENING_SECONDS_MAX", 3.0)
+    finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
+
+    assert create(daemon, finding) == (0, "Warning: nothing listens; listen\n")
+    assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
+
+
+def test_other_findings_of_an_older_manager_are_nobodys_business(daemon: FakeDaemon) -> None:
+    assert create(daemon, pb.NetworkFinding(kind="mtu", text="too narrow")) == (0, "")
+    assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
+
+
+def test_a_service_that_publishes_nothing_asks_no_node(daemon: FakeDaemon) -> None:
+    assert daemon.run("service", "create", "-q", "nginx").exit_code == 0
+    assert not daemon.asked(pb.DiagnoseNetworksRequest)

@@ -1,0 +1,125 @@
+"""Which networks a diagnosis is of, and its way through the door."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader
+from swarmlet.control.diagnostics.diagnosis import Scope, scope_of
+from swarmlet.control.diagnostics.network_state import read_facts
+from tests.builders import a_network, a_node, a_service, a_task, make_store
+from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.frontend_fixtures import a_front, a_leader
+
+FRONT = a_network("front", id="net-front")
+INGRESS = a_network("ingress", id="net-ingress", ingress=True)
+LOCAL = a_network("bridge", id="net-bridge", driver_configuration=pb.Driver(name="bridge"))
+WEB = a_service("web", id="service-web")
+WEB.spec.task_template.networks.add(target="net-front")
+WEB.spec.task_template.networks.add(target="net-bridge")
+WEB.spec.endpoint_spec.ports.add(target_port=80, published_port=8080)
+
+
+async def diagnosed(desk: Desk, reference: str = "") -> list[pb.DiagnoseNetworksResponse]:
+    request = pb.DiagnoseNetworksRequest(reference=reference)
+    return [response async for response in desk.control.diagnose_networks(request)]
+
+
+@pytest.mark.parametrize(
+    ("reference", "scope"),
+    [
+        ("", Scope(("net-front", "net-ingress"))),
+        ("front", Scope(("net-front",))),
+        ("net-fr", Scope(("net-front",))),
+        ("ingress", Scope(("net-ingress",))),
+        ("web", Scope(("net-front", "net-ingress"), "service-web")),
+    ],
+)
+def test_a_network_or_a_service_names_overlays(reference: str, scope: Scope) -> None:
+    assert scope_of(make_store(FRONT, INGRESS, LOCAL, WEB).view, reference) == scope
+
+
+@pytest.mark.parametrize(
+    ("reference", "error", "text"),
+    [
+        ("nothing", NotFound, "no such network or service: nothing"),
+        ("bridge", InvalidArgument, "network bridge is local to each node"),
+        ("alone", InvalidArgument, "service alone is on no overlay network and publishes no port"),
+        ("net-", InvalidArgument, "ambiguous"),
+    ],
+)
+async def test_what_is_on_no_overlay_is_refused_with_the_reason(
+    reference: str, error: type[Exception], text: str
+) -> None:
+    desk = make_desk(FRONT, INGRESS, LOCAL, a_service("alone"))
+
+    with pytest.raises(error, match=text):
+        await diagnosed(desk, reference)
+    assert desk.reports.asked == []
+
+
+async def test_reports_come_first_and_then_what_they_mean() -> None:
+    task = a_task(WEB, node_id="one")
+    task.networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
+    nodes = a_node("alpha", id="one"), a_node("beta", id="two")
+    desk = make_desk(FRONT, INGRESS, LOCAL, *nodes, WEB, task)
+    report = pb.NodeNetworkReport(node_id="one")
+    report.report.networks.add(network_id="net-front")
+    desk.reports.reports = [report, pb.NodeNetworkReport(node_id="two", error="it did not answer")]
+
+    *reports, last = await diagnosed(desk, "web")
+
+    assert [response.report.node_id for response in reports] == ["one", "two"]
+    assert desk.reports.asked == [(("net-front", "net-ingress"), "service-web")]
+    assert not last.HasField("report")
+    assert {(f.kind, f.node_id) for f in last.diagnosis.findings} == {
+        ("unattached", "one"),
+        ("no-report", "two"),
+    }
+    # Who said nothing was not looked at.
+    assert list(last.diagnosis.node_ids) == ["one"]
+
+
+async def test_facts_know_tasks_nodes_own_addresses_and_containers_that_no_task_made() -> None:
+    running = a_task(WEB, node_id="one")
+    running.networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
+    ended = a_task(WEB, node_id="one", state=pb.TASK_STATE_FAILED)
+    ended.networks_attachments.add(network=FRONT, addresses=["10.0.0.4/24"])
+    node = a_node("alpha", id="one")
+    node.ingress.network.CopyFrom(INGRESS)
+    node.ingress.addresses.append("10.255.0.2/16")
+    node.description.guests.add(
+        network_id="net-front", address="10.0.0.9/24", name="Probe", aliases=["asker"]
+    )
+    web = a_service("web", id=WEB.id)
+    web.endpoint.virtual_ips.add(network_id="net-front", addr="10.0.0.2/24")
+
+    facts = await read_facts(make_store(FRONT, INGRESS, node, web, running, ended).view, ["net-front"])
+
+    residents = {address.ip: resident for address, resident in facts.residents.items()}
+    assert residents["10.0.0.3"].is_running
+    assert residents["10.0.0.3"].service_name == "web"
+    assert "10.0.0.4" not in residents
+    assert residents["10.255.0.2"].name == "the ingress of alpha"
+    assert residents["10.0.0.9"].names == {"probe", "asker"}
+    assert facts.services[WEB.id].virtual_ips == {"10.0.0.2"}
+
+
+async def test_only_the_leader_collects_reports() -> None:
+    desk = make_desk(FRONT)
+    desk.agreement.elect("another")
+
+    with pytest.raises(NotLeader):
+        await diagnosed(desk)
+
+
+async def test_a_follower_passes_the_leaders_diagnosis_on() -> None:
+    front = a_front(a_node("alpha", id="one"))
+    behind = a_leader(front)
+    behind.reports.reports = [pb.NodeNetworkReport(node_id="one", error="it did not answer")]
+
+    responses = [r async for r in front.door.diagnose_networks(pb.DiagnoseNetworksRequest())]
+
+    assert [r.report.node_id for r in responses if r.HasField("report")] == ["one"]
+    assert responses[-1].HasField("diagnosis")

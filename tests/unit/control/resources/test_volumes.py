@@ -1,0 +1,145 @@
+"""Claims as users make and release them, and what users are told about volumes."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.control.event_mapping import events_of, is_event
+from tests.builders import a_task
+from tests.unit.control.volumes import a_database, desk_with
+
+
+def running(service):
+    return a_task(service, node_id="a", state=pb.TASK_STATE_RUNNING)
+
+
+async def create(desk, service):
+    return await desk.control.create_service(pb.CreateServiceRequest(spec=service.spec))
+
+
+async def claim(desk, node, name="data", **fields):
+    return await desk.control.claim_volume(pb.ClaimVolumeRequest(name=name, node=node, **fields))
+
+
+async def listed(desk):
+    volumes = (await desk.control.list_volumes(pb.ListVolumesRequest())).volumes
+    return [(v.name, v.hostname, v.exists, v.HasField("claim"), list(v.services)) for v in volumes]
+
+
+async def test_unpinned_volume_gets_one_warning_with_the_cure():
+    desk = desk_with()
+
+    (warning,) = (await create(desk, a_database())).warnings
+    service = desk.store.view.services.by_name("db")
+    scaled = pb.UpdateServiceRequest(service_id="db", version=service.version.index, spec=service.spec)
+    scaled.spec.mode.replicated.replicas = 2
+
+    assert "local volume data" in warning and "--pin-volumes" in warning
+    assert (await desk.control.update_service(scaled)).warnings == []
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"pin_volumes": True},
+        {"pin_volumes": False},
+        {"constraints": ["node.hostname==a"]},
+        {"read_only": True},
+    ],
+)
+async def test_volume_that_is_taken_care_of_gets_no_warning(settings):
+    assert (await create(desk_with(), a_database(**settings))).warnings == []
+
+
+async def test_nothing_is_pinned_while_a_manager_could_not_store_claims():
+    desk = desk_with(level=1)
+    cluster = desk.store.view.cluster()
+    update = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
+    update.spec.orchestration.pin_volumes = True
+
+    for call in (
+        create(desk, a_database(pin_volumes=True)),
+        claim(desk, "a"),
+        desk.control.update_cluster(update),
+    ):
+        with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
+            await call
+
+
+async def test_claim_does_not_lead_away_from_the_data_unless_forced():
+    desk = desk_with()
+
+    with pytest.raises(FailedPrecondition, match="not on b, but on a"):
+        await claim(desk, "b")
+    await claim(desk, "a")
+    with pytest.raises(FailedPrecondition, match="claimed for a"):
+        await claim(desk, "b")
+    await claim(desk, "b", force=True)
+
+    assert (await listed(desk))[:2] == [("data", "a", True, False, []), ("data", "b", False, True, [])]
+
+
+async def test_name_that_no_engine_accepts_is_refused():
+    with pytest.raises(InvalidArgument, match="invalid volume name"):
+        await claim(desk_with(), "a", "../etc")
+
+
+async def test_volume_of_a_running_pinned_task_is_not_released():
+    service = a_database(pin_volumes=True)
+    desk = desk_with(service, running(service))
+    await claim(desk, "a")
+
+    with pytest.raises(FailedPrecondition, match="in use by service db"):
+        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    assert (await listed(desk))[0] == ("data", "a", True, True, ["db"])
+
+
+async def test_claim_and_release_are_events():
+    desk = desk_with()
+    with desk.store.watching(is_event) as watcher:
+        await claim(desk, "a")
+        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+        events = [event for change in await watcher.next() for event in events_of(change)]
+
+    assert [(e.type, e.action, e.actor_id, e.attributes["node"]) for e in events] == [
+        ("volume", "claim", "data", "a"),
+        ("volume", "release", "data", "a"),
+    ]
+    with pytest.raises(NotFound, match="has no claim"):
+        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+
+
+async def test_task_that_leaves_its_sticky_volume_is_an_event():
+    service = a_database(sticky_volumes=True)
+    task = a_task(service, state=pb.TASK_STATE_PENDING)
+    desk = desk_with(service, task)
+
+    def assign(tx):
+        with tx.edit(tx.get(pb.Task, task.id)) as changed:
+            changed.node_id, changed.left_volumes_on = "b", "a"
+
+    with desk.store.watching(is_event) as watcher:
+        await desk.store.update(assign)
+        (event,) = (event for change in await watcher.next() for event in events_of(change))
+
+    assert (event.type, event.action, event.actor_id, event.attributes["node"]) == (
+        "volume",
+        "abandon",
+        "data",
+        "a",
+    )
+
+
+async def test_draining_and_removing_a_node_name_its_volumes():
+    service = a_database()
+    desk = desk_with(service, running(service))
+    await claim(desk, "a", "logs")
+    drain = pb.UpdateNodeRequest(node_id="a", version=desk.store.view.nodes.get("a").version.index)
+    drain.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+    drained = await desk.control.update_node(drain)
+    removed = await desk.control.remove_node(pb.RemoveNodeRequest(node_id="a", force=True))
+
+    for pinned, unpinned in (drained.warnings, removed.warnings):
+        assert pinned.startswith("the node has the pinned volume logs, whose tasks wait")
+        assert unpinned == "the node has the volume data, whose tasks start elsewhere without their data"

@@ -1,0 +1,114 @@
+"""How a page is let in by another manager when its own is lost, and who is not."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from dataclasses import replace
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Unauthenticated
+from swarmlet.dashboard import handoff_tokens as passes
+from swarmlet.dashboard.auth import SESSION_SECONDS, Doorkeeper
+from tests.builders import a_cluster, a_node
+from tests.unit.control.fakes import Desk, FakeAgreement, make_desk
+from tests.unit.dashboard.pages import Manager, the_pages
+
+KEY = b"a key of all managers"
+VIEWER = pb.AccessToken(name="joe")
+
+
+def doorkeepers(desk: Desk) -> tuple[Doorkeeper, Doorkeeper]:
+    one, two = (Doorkeeper(Manager(desk, name), lambda: KEY) for name in ("one", "two"))
+    return one, two
+
+
+async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_than_it_would_have() -> None:
+    one, two = doorkeepers(make_desk(a_cluster()))
+    cookie = await one.enter(one.link(VIEWER))
+
+    there = await two.enter(await one.pass_on(cookie))
+
+    assert await two.who(there) == VIEWER
+    found = passes.read(await two.pass_on(there), KEY)
+    assert found is not None
+    assert found.session_ends == pytest.approx(time.time() + SESSION_SECONDS, abs=5)
+
+
+async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> None:
+    one, two = doorkeepers(make_desk(a_cluster()))
+    cookie = await one.enter(one.link(VIEWER))
+    first, second = await one.pass_on(cookie), await one.pass_on(cookie)
+    await two.enter(first)
+    await one.leave(cookie)
+
+    for keeper, used in ((two, first), (one, second)):
+        with pytest.raises(Unauthenticated):
+            await keeper.enter(used)
+    assert await one.pass_on(cookie) == ""
+
+    monkeypatch.setattr(time, "time", lambda now=time.time: now() + passes.PASS_SECONDS + 1)
+    with pytest.raises(Unauthenticated):
+        await two.enter(second)
+
+
+async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
+    one, two = doorkeepers(make_desk(a_cluster()))
+    found = passes.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
+    assert found is not None
+    operator = replace(found, role=pb.ACCESS_ROLE_OPERATOR)
+    real = passes.write(operator, KEY)
+    for forged in (
+        passes.write(operator, b"another key"),
+        real[:-4] + "AAAA",
+        "A" * 100,
+        "é" * 100,
+        "=" * 44,
+    ):
+        with pytest.raises(Unauthenticated):
+            await two.enter(forged)
+
+    keyless = Doorkeeper(Manager(make_desk(a_cluster())), bytes)
+    assert await keyless.pass_on(await keyless.enter(keyless.link(VIEWER))) == ""
+    with pytest.raises(Unauthenticated):
+        await keyless.enter(passes.write(operator, b""))
+
+
+async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> None:
+    desk = make_desk(a_cluster())
+    one, two = doorkeepers(desk)
+    token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a secret").digest())
+    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    cookie = await one.enter("a secret")
+    there, later = await two.enter(await one.pass_on(cookie)), await one.pass_on(cookie)
+    known = await two.who(there)
+    assert known is not None and known.name == "ann"
+
+    await desk.control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))
+
+    assert await two.who(there) is None
+    with pytest.raises(Unauthenticated):
+        await two.enter(later)
+
+
+async def test_pages_may_ask_the_other_managers_and_nobody_else() -> None:
+    agreement = FakeAgreement("one", ["one", "two", "three"])
+    for member, address in zip(agreement.members, ("127.0.0.2", "127.0.0.3", "192.0.2.7"), strict=True):
+        member.address = f"{address}:2377"
+    nodes = [a_node(name, id=name, role=pb.NODE_ROLE_MANAGER) for name in ("one", "two", "three")]
+    async with the_pages(
+        desk=make_desk(a_cluster(), *nodes, agreement=agreement), names=("one.test",)
+    ) as pages:
+        port = pages.client.port
+        async with pages.client.get("/") as answer:
+            # Without TLS nothing but loopback is served.
+            policy = answer.headers["Content-Security-Policy"]
+            assert f"connect-src 'self' http://127.0.0.3:{port};" in policy
+
+        await pages.log_in()
+        _, who = await pages.get("/api/who")
+        assert who["others"] == [{"name": "two", "url": f"http://127.0.0.3:{port}"}]
+        async with pages.client.get("/api/here", headers={"Origin": "http://127.0.0.3"}) as answer:
+            assert (answer.status, await answer.read()) == (204, b"")

@@ -1,0 +1,159 @@
+"""Docker's clients over TCP: with certificates, and with connections of which one half is closed."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import ssl
+import struct
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import docker
+import docker.errors
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.engineapi.server import EngineAPI
+from swarmlet.engineapi.tls_listener import SecuredDoor, server_context
+from tests.builders import a_service
+from tests.dockerclient import DOCKER
+from tests.mockengine import MockEngine, Request, mock_engine
+from tests.unit.control.fakes import make_desk
+from tests.unit.engineapi.api import FakeNode
+from tests.unit.engineapi.logs import Told, a_line
+from tests.unit.network.servers import eventually, reset
+from tests.unit.registry.server import authority
+
+
+def certificates(directory: Path, name: str) -> Path:
+    """As Docker's clients and servers keep theirs: ca.pem, cert.pem and key.pem."""
+    place = directory / name
+    place.mkdir(parents=True)
+    authority(place / "ca.pem")(place)
+    for file in ("cert.pem", "key.pem"):
+        shutil.copy(place / "ca-server.pem", place / file)
+    return place
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[MockEngine]:
+    with mock_engine(tmp_path / "engine.sock") as engine:
+        yield engine
+
+
+@pytest.fixture
+def known(tmp_path: Path) -> Path:
+    return certificates(tmp_path, "known")
+
+
+@pytest.fixture
+async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
+    node = FakeNode(make_desk(a_service("web")), runtime="docker", engine_url=engine.url)
+    api = EngineAPI([], node)
+    api.start()
+    door = SecuredDoor(server_context(known), api.connect)
+    await door.start("127.0.0.1", 0)
+    yield f"tcp://127.0.0.1:{door.port}"
+    await door.stop()
+    await api.stop()
+
+
+def services_at(url: str, place: Path | None, authority: Path) -> list[str]:
+    pair = (str(place / "cert.pem"), str(place / "key.pem")) if place is not None else None
+    tls = docker.tls.TLSConfig(client_cert=pair, ca_cert=str(authority / "ca.pem"), verify=True)
+    client = docker.DockerClient(url, tls=tls, version="1.41", timeout=20)
+    try:
+        return [str(service.name) for service in client.services.list()]
+    finally:
+        client.close()
+
+
+async def test_only_clients_with_a_certificate_are_served(
+    url: str, known: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        # The client's library prefers these to what it is told.
+        monkeypatch.delenv(name, raising=False)
+    strange = certificates(tmp_path, "strange")
+
+    assert await asyncio.to_thread(services_at, url, known, known) == ["web"]
+    for place in (strange, None):
+        with pytest.raises((docker.errors.DockerException, OSError)):
+            await asyncio.to_thread(services_at, url, place, known)
+
+
+def count_input(request: Request) -> None:
+    """As `wc -c` in a container: it says so after the end of its input."""
+    request.wfile.write(b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
+    text = f"{len(request.rfile.read())}\n".encode()
+    request.wfile.write(struct.pack(">BxxxL", 1, len(text)) + text)
+    request.close_connection = True
+
+
+@pytest.mark.skipif(not DOCKER, reason="needs the docker command line")
+async def test_a_client_that_has_said_all_still_gets_its_answer(
+    url: str, known: Path, engine: MockEngine
+) -> None:
+    engine.answers |= {
+        "GET /containers/box/json": lambda request: request.say(200, {"Id": "box", "State": {}}),
+        "POST /containers/box/exec": lambda request: request.say(201, {"Id": "1"}),
+        "POST /exec/1/start": count_input,
+        "GET /exec/1/json": lambda request: request.say(200, {"ID": "1", "ExitCode": 0, "Running": False}),
+    }
+    environment = {"DOCKER_HOST": url, "DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": str(known)}
+
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [DOCKER, "exec", "-i", "box", "wc", "-c"],
+        input=b"x" * 1_000_000,
+        capture_output=True,
+        env={**environment, "HOME": str(known)},
+        timeout=60,
+        check=False,
+    )
+
+    assert (done.stdout, done.stderr, done.returncode) == (b"1000000\n", b"", 0)
+
+
+def is_probed(port: int) -> bool:
+    """Whether the kernel would notice that the other end of the server's connection has vanished."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    established, keepalive = "01", "02:"
+    return any(
+        own.endswith(f":{port:04X}") and state == established and timer.startswith(keepalive)
+        for _, own, _, state, _, timer, *_ in rows[1:]
+    )
+
+
+async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(known: Path) -> None:
+    desk = make_desk(a_service("web"))
+    desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+    api = EngineAPI([], FakeNode(desk))
+    door = SecuredDoor(server_context(known), api.connect)
+    await door.start("127.0.0.1", 0)
+    context = ssl.create_default_context(cafile=known / "ca.pem")
+    context.load_cert_chain(known / "cert.pem", known / "key.pem")
+    reader, writer = await asyncio.open_connection("127.0.0.1", door.port, ssl=context)
+    writer.write(b"GET /services/web/logs?stdout=1&follow=1 HTTP/1.1\r\nHost: docker\r\n\r\n")
+    await reader.readuntil(b"one\n")
+    await eventually(lambda: is_probed(door.port))
+
+    reset(writer)
+
+    async with asyncio.timeout(5):
+        await source.closed.wait()
+    await door.stop()
+    await api.stop()
+
+
+def test_no_port_is_open_without_certificates(tmp_path: Path) -> None:
+    with pytest.raises(FailedPrecondition, match=r"there is no .*ca\.pem"):
+        server_context(tmp_path)
+
+    for name in ("ca.pem", "cert.pem", "key.pem"):
+        (tmp_path / name).write_text("nonsense")
+    with pytest.raises(FailedPrecondition, match="cannot be used"):
+        server_context(tmp_path)

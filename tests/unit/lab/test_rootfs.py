@@ -1,0 +1,102 @@
+"""What a root file system for hosts must have, and what is said where it has not."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.lab import backends as ground
+from swarmlet.lab import hosts, layout
+from swarmlet.lab import rootfs as roots
+from swarmlet.lab.cli import lab
+
+
+@pytest.fixture
+def made(tmp_path: Path) -> Path:
+    """One with neither engine nor Python."""
+    for name in ("etc", "usr/bin", "usr/sbin"):
+        (tmp_path / name).mkdir(parents=True)
+    return tmp_path
+
+
+def add(root: Path, *programs: str) -> None:
+    for program in programs:
+        # As Debian's alternatives: from outside, this leads nowhere.
+        (root / "usr/sbin" / program).symlink_to(f"/etc/alternatives/none-{program}")
+
+
+def test_a_directory_of_something_else_is_no_root(tmp_path: Path) -> None:
+    for directory in (tmp_path, tmp_path / "none", Path(__file__)):
+        with pytest.raises(FailedPrecondition, match=r"is not a root file system.*debootstrap"):
+            roots.has_engine(directory)
+
+
+def test_a_root_has_an_engine_with_all_that_it_needs(made: Path) -> None:
+    assert not roots.has_engine(made)
+    add(made, "dockerd", "containerd")
+    with pytest.raises(FailedPrecondition, match=r"not iptables.*apt-get install iptables"):
+        roots.has_engine(made)
+    add(made, "iptables")
+    assert roots.has_engine(made)
+
+
+def test_how_tasks_run_follows_what_the_root_has(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hosts, "require", lambda *, engine: None)
+
+    assert ground.runtime_of_hosts("auto", made) == "process"
+    with pytest.raises(FailedPrecondition, match="has no Docker Engine"):
+        ground.runtime_of_hosts("docker", made)
+    add(made, "dockerd", "containerd", "iptables")
+    assert ground.runtime_of_hosts("auto", made) == "docker"
+    assert ground.runtime_of_hosts("process", made) == "process"
+    with pytest.raises(InvalidArgument, match="unknown runtime"):
+        ground.runtime_of_hosts("podman", made)
+
+
+def test_a_root_without_python_is_refused(made: Path) -> None:
+    with pytest.raises(FailedPrecondition, match=r"has no Python.*apt-get install python3-venv"):
+        roots.prepare(made)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("program", "said"),
+    [
+        ("echo 3 9", "has Python 3.9, and Swarmlet needs 3.11 or newer"),
+        ("echo 3 13; echo ModuleNotFoundError: ensurepip >&2; exit 1", "apt-get install python3-venv"),
+        ("echo libz.so.1: cannot open >&2; exit 127", "libz.so.1: cannot open"),
+    ],
+)
+def test_a_root_whose_python_does_not_do_is_refused(made: Path, program: str, said: str) -> None:
+    busybox = shutil.which("busybox")
+    if busybox is None:
+        pytest.skip("busybox is not installed")
+    shutil.copy(busybox, made / "usr/bin/busybox")
+    python = made / "usr/bin/python3"
+    python.write_text(f"#!/usr/bin/busybox sh\n{program}\n")
+    python.chmod(0o755)
+
+    with pytest.raises(FailedPrecondition, match=said):
+        roots.prepare(made)
+
+
+def test_a_lab_knows_the_root_of_its_hosts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layout, "machine_routes", list)
+    planned = layout.plan(
+        tmp_path, managers=1, workers=0, runtime="docker", hosts=True, root=Path("/srv/sid")
+    )
+
+    planned.save()
+
+    assert layout.load(tmp_path) == planned
+
+
+def test_only_hosts_have_a_root(made: Path) -> None:
+    said = CliRunner().invoke(lab, ["up", "--root", str(made)])
+
+    assert said.exit_code == 2
+    assert "add --hosts" in said.output

@@ -1,0 +1,379 @@
+"""A task leaves the balancers everywhere before it is told to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound, Unavailable
+from swarmlet.store import watch
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.time_slicer import SHARED_SECONDS
+from tests.builders import a_node, a_service, a_task, make_store
+from tests.unit.manager.dispatcher.fakes import (
+    FakeAgent,
+    a_published_service,
+    a_serving_task,
+    change_task,
+    leading,
+)
+
+DRAINING = pb.ENDPOINT_STATE_DRAINING
+
+
+async def _settle() -> None:
+    """Long enough for everything that does not wait for a confirmation."""
+    await asyncio.sleep(0.1)
+
+
+def _world() -> tuple[Store, pb.Node, pb.Node, pb.Service, pb.Task]:
+    a, b = a_node("a"), a_node("b")
+    service = a_published_service()
+    task = a_serving_task(service, a.id)
+    return make_store(a, b, service, task, a_serving_task(service, b.id, slot=2)), a, b, service, task
+
+
+async def _set_state(store: Store, node_id: str, state: pb.NodeState.ValueType) -> None:
+    def edit(transaction: Transaction) -> None:
+        node = pb.Node()
+        node.CopyFrom(transaction.get(pb.Node, node_id) or node)
+        node.status.state = state
+        transaction.update(node)
+
+    await store.update(edit)
+
+
+async def test_task_leaves_the_balancer_before_it_is_stopped() -> None:
+    store, a, b, service, task = _world()
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id).connect()
+        other.confirms = False
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        for agent in (own, other):
+            await agent.until(
+                lambda agent=agent: agent.endpoint_states(service.id)[task.id] == DRAINING  # type: ignore[misc]
+            )
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+
+        await own.close()
+        await other.close()
+
+
+async def test_no_task_is_stopped_early_because_its_leader_was_replaced() -> None:
+    store, a, b, _, task = _world()
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id).connect()
+        other.confirms = False
+        # What the agents are told waits until the leadership is over.
+        for _ in range(20):
+            dispatcher.store.pacer.soon(lambda: time.sleep(SHARED_SECONDS))
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await asyncio.sleep(5 * SHARED_SECONDS)
+
+    await own.until(lambda: own.error is not None)
+    assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+    await own.close()
+    await other.close()
+
+
+async def test_an_agent_that_never_confirms_holds_a_shutdown_up_only_for_a_while() -> None:
+    store, a, b, _, task = _world()
+
+    async with leading(store, confirm_wait_seconds=0.3) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        stuck = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+
+        assert not stuck.confirms
+        await own.close()
+        await stuck.close()
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_node_that_went_among_too_many_changes_holds_nothing_up(
+    monkeypatch: pytest.MonkeyPatch, is_removed: bool
+) -> None:
+    store, a, b, _, task = _world()
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        monkeypatch.setattr(watch, "QUEUE_CHANGES_MAX", 0)
+        if is_removed:
+            await store.update(lambda transaction: transaction.delete(pb.Node, b.id))
+        else:
+            await _set_state(store, b.id, pb.NODE_STATE_DOWN)
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await other.until(lambda: isinstance(other.error, NotFound if is_removed else Unavailable))
+
+        await own.close()
+        await other.close()
+
+
+async def test_a_node_that_is_down_holds_nothing_up() -> None:
+    a, b = a_node("a"), a_node("b", state=pb.NODE_STATE_DOWN)
+    service = a_published_service()
+    task = a_serving_task(service, a.id)
+    store = make_store(a, b, service, task)
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+
+
+async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_confirmed() -> None:
+    store, a, b, service, task = _world()
+
+    async with leading(store) as dispatcher:
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        other.confirm()
+        await _set_state(store, a.id, pb.NODE_STATE_DOWN)
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await other.until(lambda: task.id not in other.endpoint_states(service.id))
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+
+        await own.close()
+        await other.close()
+
+
+async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up() -> None:
+    store, a, b, service, task = _world()
+    following = a_serving_task(service, a.id, slot=3)
+    await store.update(lambda tx: tx.create(following))
+
+    async with leading(store, confirm_wait_seconds=0.3) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        assert set(dispatcher.draining.slow_nodes) == {b.id}
+
+        other.confirm()
+        await other.until(lambda: not dispatcher.draining.slow_nodes)
+        await change_task(store, following.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await own.until(lambda: own.endpoint_states(service.id)[following.id] == DRAINING)
+        await asyncio.sleep(0.05)
+        assert own.desired(following.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(following.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+        await other.close()
+
+
+async def test_a_node_that_comes_late_has_the_whole_time_to_confirm() -> None:
+    store, a, b, _, task = _world()
+    wait_seconds = 0.3
+
+    async with leading(store, confirm_wait_seconds=wait_seconds) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await asyncio.sleep(1.5 * wait_seconds)
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        assert not dispatcher.draining.slow_nodes
+        await own.close()
+        await other.close()
+
+
+async def test_a_new_leader_holds_a_shutdown_back_also_from_a_node_that_is_down() -> None:
+    store, a, b, _, task = _world()
+    await _set_state(store, a.id, pb.NODE_STATE_DOWN)
+
+    async with leading(store) as dispatcher:
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+
+        await own.close()
+        await other.close()
+
+
+async def test_a_task_of_a_removed_service_leaves_the_balancers_first_too() -> None:
+    store, a, b, service, task = _world()
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        other.confirm()
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        await change_task(store, task.id, desired=pb.TASK_STATE_REMOVE)
+        await other.until(lambda: service.id not in other.services)
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_REMOVE)
+
+        await own.close()
+        await other.close()
+
+
+async def test_a_task_without_published_ports_is_stopped_at_once() -> None:
+    a, b = a_node("a"), a_node("b")
+    service = a_service()
+    task = a_task(service, node_id=a.id)
+    store = make_store(a, b, service, task)
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+
+
+async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_own_table() -> None:
+    store, a, b, service, task = _world()
+
+    async with leading(store) as first:
+        own = await FakeAgent(first, a.id).connect()
+        other = await FakeAgent(first, b.id, confirms=False).connect()
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await own.until(lambda: own.endpoint_states(service.id)[task.id] == DRAINING)
+    await own.close()
+    await other.close()
+
+    async with leading(store) as second:
+        own = await FakeAgent(second, a.id).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        other = await FakeAgent(second, b.id, confirms=False).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+        await other.close()
+
+
+async def test_a_new_leader_waits_too_when_the_only_service_was_removed() -> None:
+    store, a, b, service, task = _world()
+    await store.update(lambda tx: tx.delete(pb.Service, service.id))
+    await change_task(store, task.id, desired=pb.TASK_STATE_REMOVE)
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        await _settle()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_REMOVE)
+        await own.close()
+        await other.close()
+
+
+async def test_a_new_leader_does_not_wait_for_ever_for_nodes_that_do_not_return() -> None:
+    store, a, _, _, task = _world()
+    await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+
+    async with leading(store, heartbeat_seconds=0.1) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+
+
+async def test_a_session_that_begins_in_between_does_not_learn_of_the_shutdown_early() -> None:
+    store, a, b, service, task = _world()
+
+    async with leading(store) as dispatcher:
+        other = await FakeAgent(dispatcher, b.id).connect()
+        other.confirms = False
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await other.until(lambda: other.endpoint_states(service.id)[task.id] == DRAINING)
+
+        own = await FakeAgent(dispatcher, a.id).connect()
+        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+
+        other.confirm()
+        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await own.close()
+        await other.close()
+
+
+async def test_a_task_of_before_an_update_keeps_its_own_target_port() -> None:
+    node = a_node()
+    service = a_published_service()
+    old = a_serving_task(service, node.id)
+    service.endpoint.ports[0].target_port = 8000
+    store = make_store(node, service, old)
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+
+        endpoint = agent.services[service.id].endpoints[0]
+        assert [p.target_port for p in endpoint.ports] == [80]
+        await agent.close()
+
+
+async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now() -> None:
+    """Those of older versions know a target port by its published port alone."""
+    node = a_node()
+    service = a_published_service()
+    old = a_serving_task(service, node.id)
+    service.endpoint.ports[0].published_port = 8081
+    service.endpoint.ports.add(target_port=90, published_port=8080)
+    store = make_store(node, service, old)
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+
+        endpoint = agent.services[service.id].endpoints[0]
+        assert {p.published_port: p.target_port for p in endpoint.ports} == {8081: 80, 8080: 80}
+        await agent.close()
+
+
+async def test_a_node_that_has_to_be_told_nothing_holds_nothing_up() -> None:
+    store, a, b, _, task = _world()
+
+    async with leading(store) as dispatcher:
+        own = await FakeAgent(dispatcher, a.id).connect()
+        other = await FakeAgent(dispatcher, b.id).connect()
+        session = dispatcher.sessions.get(b.id)
+        assert session is not None
+        other.confirms = False
+        # As when its last task on a network has gone with what changes there.
+        session.table_changed(dispatcher.table.revision, ["gone"], is_urgent=True)
+        dispatcher.draining.begin([task.id], dispatcher.table.revision)
+        assert task.id in dispatcher.draining
+
+        await own.until(lambda: task.id not in dispatcher.draining)
+        await own.close()
+        await other.close()

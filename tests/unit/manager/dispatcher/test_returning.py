@@ -1,0 +1,84 @@
+"""Agents that have been told before: a new leader does not repeat what they still have."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.store.store import Store
+from tests.builders import a_node, make_store
+from tests.unit.manager.dispatcher.fakes import (
+    FakeAgent,
+    a_published_service,
+    a_service_on,
+    a_serving_task,
+    an_attached_task,
+    an_overlay,
+    change_task,
+    leading,
+)
+
+HERE, THERE = a_node("here"), a_node("there")
+FRONT = an_overlay()
+INTERNAL = a_service_on(FRONT, name="internal")
+ON_FRONT = an_attached_task(INTERNAL, HERE.id, FRONT)
+PUBLISHED = a_published_service()
+SERVING = a_serving_task(PUBLISHED, THERE.id)
+
+
+def _a_store() -> Store:
+    return make_store(HERE, THERE, FRONT, INTERNAL, ON_FRONT, PUBLISHED, SERVING)
+
+
+async def _told_before(store: Store) -> FakeAgent:
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, HERE.id).connect(runtime="docker")
+        await agent.until(lambda: HERE.id in agent.nodes)
+        await agent.close()
+    return agent
+
+
+async def test_what_all_nodes_are_told_is_not_repeated_to_one_that_has_it() -> None:
+    store = _a_store()
+    before = await _told_before(store)
+    assert before.services.keys() == {PUBLISHED.id, INTERNAL.id}
+
+    async with leading(store) as dispatcher:
+        agent = FakeAgent(dispatcher, HERE.id).remember(before)
+        await agent.connect(runtime="docker")
+
+        assert agent.services_told == 1
+        assert agent.services == before.services
+        assert agent.nodes == before.nodes
+
+        await change_task(store, SERVING.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await agent.until(
+            lambda: agent.endpoint_states(PUBLISHED.id)[SERVING.id] == pb.ENDPOINT_STATE_DRAINING
+        )
+        await agent.close()
+
+
+async def test_one_that_has_missed_something_is_told_everything() -> None:
+    store = _a_store()
+    before = await _told_before(store)
+    await change_task(store, SERVING.id, state=pb.TASK_STATE_FAILED)
+
+    async with leading(store) as dispatcher:
+        agent = FakeAgent(dispatcher, HERE.id).remember(before)
+        await agent.connect(runtime="docker")
+
+        assert agent.services_told == 2
+        assert not agent.endpoint_states(PUBLISHED.id)
+        assert agent.nodes == before.nodes
+        await agent.close()
+
+
+async def test_what_a_node_is_near_to_no_more_is_not_kept() -> None:
+    store = _a_store()
+    before = await _told_before(store)
+    await change_task(store, ON_FRONT.id, state=pb.TASK_STATE_FAILED)
+
+    async with leading(store) as dispatcher:
+        agent = FakeAgent(dispatcher, HERE.id).remember(before)
+        await agent.connect(runtime="docker")
+
+        assert agent.services.keys() == {PUBLISHED.id}
+        await agent.close()

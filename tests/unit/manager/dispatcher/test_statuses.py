@@ -1,0 +1,149 @@
+"""Reports of many agents on their way into the store."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from swarmlet.api import pb, taskstate
+from swarmlet.api.errors import Unavailable
+from swarmlet.manager.dispatcher import statuses
+from swarmlet.manager.dispatcher.statuses import REPORTS_AT_A_TIME, Descriptions, Report, StatusWriter
+from swarmlet.store.store import Transaction
+from swarmlet.store.time_slicer import SHARED_SECONDS
+from tests.builders import NOW, LocalProposer, a_node, a_service, a_task, make_store
+from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
+
+
+class OftenWithoutLeader(LocalProposer):
+    """Refuses every third transaction."""
+
+    asked = 0
+
+    async def propose(self, data: bytes) -> object:
+        self.asked += 1
+        if self.asked % 3 == 0:
+            raise Unavailable("there is no leader")
+        return await super().propose(data)
+
+
+async def test_each_of_many_reports_is_confirmed_once_when_it_is_stored(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(statuses, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(statuses, "REPORTS_WAITING_MAX", 3 * REPORTS_AT_A_TIME)
+    node, service = a_node(), a_service()
+    tasks = [
+        a_task(service, slot, pb.TASK_STATE_ASSIGNED, node_id=node.id)
+        for slot in range(1, 3 * REPORTS_AT_A_TIME)
+    ]
+    store = make_store(node, service, *tasks)
+    store.attach(OftenWithoutLeader(store))
+    writer = StatusWriter(store, now=lambda: NOW)
+    confirmed: Counter[str] = Counter()
+
+    def confirm(task_id: str) -> None:
+        stored = store.view.tasks.get(task_id)
+        assert stored is not None
+        assert stored.status.state == pb.TASK_STATE_RUNNING
+        confirmed[task_id] += 1
+
+    for task in tasks:
+        update = pb.TaskStatusUpdate(task_id=task.id, status=pb.TaskStatus(state=pb.TASK_STATE_RUNNING))
+        writer.add(Report(node.id, [update], partial(confirm, task.id)))
+    writing = asyncio.create_task(writer.run())
+    async with asyncio.timeout(10):
+        while len(confirmed) < len(tasks):  # noqa: ASYNC110 - what is waited for is in this process
+            await asyncio.sleep(0.005)
+    writing.cancel()
+
+    assert set(confirmed.values()) == {1}
+
+
+async def test_a_description_from_before_a_node_came_back_does_not_replace_the_present_one() -> None:
+    node = a_node("before")
+    store = make_store(node)
+    session = Mock(node_id=node.id, closed=asyncio.Event())
+
+    def come_back(transaction: Transaction) -> None:
+        with transaction.edit(transaction.view.nodes.get(node.id) or node) as changed:
+            changed.description.hostname = "present"
+
+    class MeanwhileBack(LocalProposer):
+        async def propose(self, data: bytes) -> object:
+            if not session.closed.is_set():
+                session.closed.set()
+                await store.update(come_back)
+            return await super().propose(data)
+
+    store.attach(MeanwhileBack(store))
+    descriptions = Descriptions(store)
+
+    descriptions.take(session, pb.NodeDescription(hostname="old"))
+    await asyncio.gather(*descriptions._storing.tasks)
+
+    assert store.view.hostname(node.id) == "present"
+
+
+async def test_what_is_said_after_a_leadership_does_not_wait_for_the_next_one() -> None:
+    node, service = a_node(), a_service()
+    task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=node.id)
+    store = make_store(node, service, task)
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        # The agent hears of the end a little later.
+        for _ in range(20):
+            dispatcher.store.pacer.soon(lambda: time.sleep(SHARED_SECONDS))
+
+    agent.report(task.id, pb.TASK_STATE_RUNNING)
+    await agent.until(lambda: agent.error is not None)
+    again = asyncio.create_task(dispatcher.run())
+    await dispatcher.begun()
+    await asyncio.sleep(0.05)
+    again.cancel()
+
+    stored = store.view.tasks.get(task.id)
+    assert stored is not None and stored.status.state == pb.TASK_STATE_ASSIGNED
+    await agent.close()
+
+
+async def status_after(task: pb.Task, reported: pb.TaskStatus) -> pb.TaskStatus:
+    """What is stored of the task once its node's report is confirmed."""
+    store = make_store(a_node(id=task.node_id), task)
+    writer = StatusWriter(store, now=lambda: NOW)
+    confirmed = asyncio.Event()
+
+    writing = asyncio.create_task(writer.run())
+    writer.add(Report(task.node_id, [pb.TaskStatusUpdate(task_id=task.id, status=reported)], confirmed.set))
+    async with asyncio.timeout(10):
+        await confirmed.wait()
+    writing.cancel()
+
+    stored = store.view.tasks.get(task.id)
+    assert stored is not None
+    return stored.status
+
+
+async def test_why_a_task_had_to_leave_its_node_is_still_known_when_it_has_stopped() -> None:
+    task = a_task(a_service(), state=pb.TASK_STATE_RUNNING, node_id="n1")
+    task.desired_state = pb.TASK_STATE_SHUTDOWN
+    task.status.err = taskstate.MISPLACED
+
+    status = await status_after(task, pb.TaskStatus(state=pb.TASK_STATE_SHUTDOWN))
+
+    assert (status.state, status.err) == (pb.TASK_STATE_SHUTDOWN, taskstate.MISPLACED)
+
+
+async def test_a_task_that_failed_stays_failed_when_its_node_says_so_again() -> None:
+    """As every node does for a new leader; the task has been replaced by then."""
+    task = a_task(a_service(), state=pb.TASK_STATE_FAILED, node_id="n1")
+    task.desired_state = pb.TASK_STATE_SHUTDOWN
+    reported = pb.TaskStatus()
+    reported.CopyFrom(task.status)
+
+    assert (await status_after(task, reported)).state == pb.TASK_STATE_FAILED

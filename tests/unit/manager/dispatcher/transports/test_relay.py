@@ -1,0 +1,512 @@
+"""Sessions at a manager that does not lead: real agents, connections and certificates, two dispatchers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from swarmlet.agent.stream_session import StreamSession
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.dispatcher.session import Outlet
+from swarmlet.manager.dispatcher.transports import relay as relay_module
+from swarmlet.manager.dispatcher.transports import relay_server as relayed_module
+from swarmlet.manager.dispatcher.transports.relay import MESSAGE_BYTES_MAX, Relay
+from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
+from swarmlet.store import time_slicer as pacer
+from swarmlet.store.store import Store
+from swarmlet.transport.authorization import Peer
+from swarmlet.transport.bootstrap import RELAY_PROTOCOL
+from swarmlet.transport.dialer import Dialer
+from swarmlet.transport.framing import framed
+from tests.builders import a_node, make_store
+from tests.sim.clock import VirtualLoop, run_virtually
+from tests.unit.ca.bootstrapped import CLUSTER, SERVER
+from tests.unit.manager.dispatcher.fakes import (
+    PATIENCE_SECONDS,
+    a_published_service,
+    a_serving_task,
+    leading,
+    stored,
+)
+from tests.unit.manager.dispatcher.streams import LEADER_ADDRESS, NODE, a_link, an_agent, answer_to, serving
+
+
+class _Wire(asyncio.Transport):
+    """A connection on which nothing arrives."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written: list[object] = []
+        self._is_closing = False
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def write(self, data: object) -> None:
+        self.written.append(data)
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def abort(self) -> None:
+        self._is_closing = True
+
+
+class Leadership:
+    """What a manager knows of who leads."""
+
+    def __init__(self, address: str) -> None:
+        self.leader: pb.RaftMember | None = pb.RaftMember(node_id=SERVER.node_id, address=address)
+        self.is_leader = False
+        self.dispatcher: Dispatcher
+        """Its own."""
+
+
+@asynccontextmanager
+async def relaying(
+    store: Store, leadership: Leadership, *, nodes_min: int = 1, let_in: list[str] | None = None
+) -> AsyncIterator[str]:
+    """The port of a manager that does not lead."""
+    async with leading(store, managers=()) as former:
+        pass
+    leadership.dispatcher = former
+    follower = CLUSTER.manager("m2")
+    relay = Relay(
+        former,
+        leadership,
+        dial=Dialer(lambda: follower, RELAY_PROTOCOL),
+        address="",
+        nodes_min=nodes_min,
+    )
+    async with serving(former, leader_address=LEADER_ADDRESS, let_in=let_in, relay=relay) as address:
+        relay.address = address
+        try:
+            yield address
+        finally:
+            await relay.close()
+
+
+async def test_a_task_runs_and_drains_at_another_manager_than_the_leader(tmp_path: Path) -> None:
+    service = a_published_service()
+    task = a_serving_task(service, NODE.id)
+    task.status.state = pb.TASK_STATE_ASSIGNED
+    store = make_store(NODE, service, task)
+
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as address,
+        an_agent(a_link(address), tmp_path),
+    ):
+        await stored(store, lambda: bool(store.view.tasks.find("state", pb.TASK_STATE_RUNNING)))
+        assert len(dispatcher.sessions) == 1
+
+        def give_up(transaction) -> None:
+            with transaction.edit(transaction.get(pb.Task, task.id)) as changed:
+                changed.desired_state = pb.TASK_STATE_SHUTDOWN
+
+        # Its agent is told only after it has confirmed that it sends nothing more there.
+        await store.update(give_up)
+        await stored(store, lambda: bool(store.view.tasks.find("state", pb.TASK_STATE_SHUTDOWN)))
+        node = store.view.nodes.get(NODE.id)
+        assert node is not None and node.status.addr == "127.0.0.1"
+
+
+async def test_an_agent_goes_on_at_its_manager_when_another_one_leads(tmp_path: Path) -> None:
+    store = make_store(NODE)
+    let_in: list[str] = []
+    former = leading(store, managers=())
+    dispatcher = await former.__aenter__()
+
+    async with serving(dispatcher) as first, leading(store, managers=()) as next_dispatcher:
+        leadership = Leadership(first)
+        async with (
+            relaying(store, leadership, let_in=let_in) as address,
+            an_agent(a_link(address), tmp_path),
+            serving(next_dispatcher) as second,
+            asyncio.timeout(PATIENCE_SECONDS),
+        ):
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            leadership.leader = pb.RaftMember(node_id=SERVER.node_id, address=second)
+            await former.__aexit__(None, None, None)
+            await next_dispatcher.sessions.connected(NODE.id, is_patient=True)
+
+    assert let_in == [NODE.id]
+
+
+async def test_an_agent_whose_manager_becomes_the_leader_goes_on_there(tmp_path: Path) -> None:
+    store = make_store(NODE)
+    let_in: list[str] = []
+    former = leading(store, managers=())
+    dispatcher = await former.__aenter__()
+    async with serving(dispatcher) as leader:
+        leadership = Leadership(leader)
+        async with (
+            relaying(store, leadership, let_in=let_in) as address,
+            an_agent(a_link(address), tmp_path),
+            asyncio.timeout(PATIENCE_SECONDS),
+        ):
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            leadership.is_leader = True
+            await former.__aexit__(None, None, None)
+            own = leadership.dispatcher
+            beginning = asyncio.create_task(own.run())
+            await own.sessions.connected(NODE.id, is_patient=True)
+            beginning.cancel()
+            await asyncio.gather(beginning, return_exceptions=True)
+
+    assert let_in == [NODE.id]
+
+
+async def test_the_leader_sends_an_agent_to_another_manager(tmp_path: Path) -> None:
+    store = make_store(NODE)
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as first,
+        relaying(store, Leadership(leader)) as second,
+        an_agent(a_link(first), tmp_path),
+        asyncio.timeout(PATIENCE_SECONDS),
+    ):
+        for address in (second, leader, first):
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            session = dispatcher.sessions.get(NODE.id)
+            assert session is not None
+            session.close(NotLeader(address))
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+
+
+async def test_sessions_are_relayed_on_in_a_swarm_that_becomes_small() -> None:
+    other = a_node("other", id="w2")
+    store = make_store(NODE, other)
+    hello = pb.AgentMessage(hello=pb.Hello())
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader), nodes_min=2) as address,
+    ):
+        assert (await answer_to(a_link(address), hello)).HasField("session")
+        await store.update(lambda transaction: transaction.delete(pb.Node, other.id))
+
+        assert (await answer_to(a_link(address), hello)).HasField("session")
+
+
+async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> None:
+    store = make_store(NODE)
+    is_asked, is_sure = asyncio.Event(), asyncio.Event()
+
+    async def barrier() -> None:
+        if not is_asked.is_set():
+            is_asked.set()
+            await is_sure.wait()
+
+    hello = pb.AgentMessage(hello=pb.Hello())
+    async with (
+        leading(store, managers=(), barrier=barrier) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as address,
+        asyncio.timeout(PATIENCE_SECONDS),
+    ):
+        async with a_link(address).session() as given_up:
+            await given_up.send(hello)
+            await is_asked.wait()
+        async with a_link(leader).session() as session:
+            await session.send(hello)
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            present = dispatcher.sessions.get(NODE.id)
+            await asyncio.sleep(0.05)
+            is_sure.set()
+            await asyncio.sleep(0.05)
+
+            assert present is not None and not present.closed.is_set()
+            assert dispatcher.sessions.get(NODE.id) is present
+
+
+async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_end() -> None:
+    link = relay_module._Link("m1", "10.0.0.2:2377")
+    link.connection_made(_Wire())
+    outlet = cast(Outlet, None)
+    sessions = [link.open(f"w{number}", "", pb.AgentMessage(), outlet) for number in range(500)]
+
+    link.connection_lost(None)
+    ended = []
+    while not ended or ended[-1] < len(sessions):
+        ended.append(sum(session.closed.is_set() for session in sessions))
+        await asyncio.sleep(0)
+
+    assert len(ended) >= 10
+    assert all(isinstance(session.error, NotLeader) for session in sessions)
+
+
+async def test_a_new_link_leaves_the_event_loop_to_others_while_sessions_begin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pacer, "SHARED_SECONDS", 0.0)
+    link = relay_module._Link("m1", "")
+    first = pb.AgentMessage(hello=pb.Hello())
+    store = make_store(NODE)
+    store.pacer = pacer.Pacer()
+    async with leading(store, managers=()) as dispatcher:
+        relay = Relay(dispatcher, cast(Any, Leadership("")), dial=cast(Any, None), address="", nodes_min=1)
+        relay._linking = asyncio.get_running_loop().create_future()
+        waiting = [
+            asyncio.create_task(relay.open(f"w{n}", "", first, cast(Outlet, None))) for n in range(100)
+        ]
+        await asyncio.sleep(0)
+
+        link.connection_made(_Wire())
+        relay._linking.set_result(link)
+        begun = [0]
+        while begun[-1] < len(waiting):
+            await asyncio.sleep(0)
+            begun.append(len(link._sessions))
+        waiting[-1].cancel()
+        await asyncio.wait(waiting)
+        remain = len(link._sessions)
+        link.connection_lost(None)
+
+    assert max(after - before for before, after in pairwise(begun)) == 1
+    assert remain == len(waiting) - 1
+
+
+async def test_no_session_begins_on_a_link_that_was_lost() -> None:
+    link = relay_module._Link("m1", "10.0.0.2:2377")
+    link.connection_lost(None)
+
+    with pytest.raises(NotLeader) as refused:
+        link.open(NODE.id, "", pb.AgentMessage(), cast(Outlet, None))
+
+    assert refused.value.leader_address == "10.0.0.2:2377"
+
+
+async def test_the_leader_knows_whether_an_agent_reads_however_often_that_changes() -> None:
+    async with leading(make_store(NODE), managers=()) as dispatcher:
+        manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
+        link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
+        link.connection_made(_Wire())
+        link._sessions[1] = relayed = relayed_module._Relayed(1, link)
+        states = []
+        for full, free in ((1, 0), (1, 1), (0, 1), (1, 1), (1, 0)):
+            link._take(pb.RelayReport(full=[1] * full, free=[1] * free))
+            states.append(relayed.is_full)
+        link.connection_lost(None)
+
+    assert states == [True, True, False, False, True]
+
+
+@pytest.mark.parametrize("side", ["the leader", "the other manager"])
+def test_a_manager_that_stood_still_does_not_think_that_the_other_is_gone(side: str) -> None:
+    async def stand_still() -> list[bool]:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+        wire = _Wire()
+        async with leading(make_store(NODE), managers=()) as dispatcher:
+            link: asyncio.Protocol = relay_module._Link("m1", "")
+            if side == "the leader":
+                manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
+                link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
+            link.connection_made(wire)
+            await asyncio.sleep(0.1)
+            loop.stand_still(5.0)
+            # What was said meanwhile is read after what was due.
+            loop.call_later(0.001, link.data_received, framed(b""))
+            await asyncio.sleep(1.0)
+            was_closed = wire.is_closing()
+            await asyncio.sleep(5.0)
+            link.connection_lost(None)
+            return [was_closed, wire.is_closing()]
+
+    assert run_virtually(stand_still) == [False, True]
+
+
+async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_compute() -> None:
+    store = make_store(NODE)
+    first = pb.AgentMessage(hello=pb.Hello()).SerializeToString()
+    beat = framed(pb.RelayReport(heartbeats=[1], is_heartbeat=True).SerializeToString())
+    wire = _Wire()
+    async with leading(store, managers=(), heartbeat_seconds=0.1) as dispatcher:
+        manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
+        link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
+        link.connection_made(wire)
+        hello = pb.RelayedHello(session=1, node_id=NODE.id, first=first)
+        link.data_received(framed(pb.RelayReport(hellos=[hello]).SerializeToString()))
+        await dispatcher.sessions.connected(NODE.id, is_patient=True)
+        await asyncio.sleep(0.05)
+        wire.written.clear()
+        for _ in range(200):
+            dispatcher.store.pacer.soon(lambda: time.sleep(pacer.SHARED_SECONDS))
+        for _ in range(10):
+            link.data_received(beat)
+            await asyncio.sleep(0.05)
+        node = store.view.nodes.get(NODE.id)
+        answers = wire.written.count(framed(b""))
+        link.connection_lost(None)
+
+    assert node is not None and node.status.state == pb.NODE_STATE_READY
+    assert answers == 10
+
+
+async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay_module, "LEADER_SECONDS", 1.0)
+    dialled: list[str] = []
+
+    async def dial(peer: str, *_: object) -> asyncio.BaseTransport:
+        dialled.append(peer)
+        raise RuntimeError("a defect")
+
+    async with leading(make_store(NODE), managers=()) as dispatcher:
+        relay = Relay(dispatcher, cast(Any, Leadership("10.0.0.1:2377")), dial=dial, address="", nodes_min=1)
+        with pytest.raises(NotLeader):
+            await relay._current_link()
+
+    assert len(dialled) > 1
+
+
+async def test_a_relayed_agent_is_told_that_its_node_was_removed() -> None:
+    store = make_store()
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader), nodes_min=0) as address,
+    ):
+        with pytest.raises(NotFound):
+            await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+
+
+async def test_a_link_that_is_not_accepted_is_tried_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = make_store(NODE)
+    accept, refused = RelayedSessions.accept, []
+
+    def accept_later(self: RelayedSessions, manager: Peer) -> asyncio.Protocol:
+        if len(refused) < 2:
+            refused.append(manager)
+            raise PermissionDenied("not yet")
+        return accept(self, manager)
+
+    monkeypatch.setattr(RelayedSessions, "accept", accept_later)
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as address,
+        an_agent(a_link(address), tmp_path),
+        asyncio.timeout(PATIENCE_SECONDS),
+    ):
+        await dispatcher.sessions.connected(NODE.id, is_patient=True)
+
+    assert len(refused) == 2
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        pytest.param(b"\x22" + b"x" * MESSAGE_BYTES_MAX, id="too large"),
+        pytest.param(b"\x1a\xff", id="no message"),
+    ],
+)
+async def test_an_agent_that_says_nonsense_ends_only_its_own_session(said: bytes) -> None:
+    other = a_node("other", id="w2")
+    store = make_store(NODE, other)
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as address,
+        a_link(address, node_id=other.id).session() as kept,
+        a_link(address).session() as session,
+        asyncio.timeout(PATIENCE_SECONDS),
+    ):
+        for each in (kept, session):
+            await each.send(pb.AgentMessage(hello=pb.Hello()))
+        await dispatcher.sessions.connected(NODE.id, is_patient=True)
+        await dispatcher.sessions.connected(other.id, is_patient=True)
+        assert isinstance(session, StreamSession) and session._transport is not None
+
+        session._transport.write(framed(said))
+        await dispatcher.sessions.disconnected(NODE.id)
+
+        assert len(dispatcher.sessions) == 1
+
+
+async def test_logs_and_answers_go_to_the_leader() -> None:
+    store = make_store(NODE)
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader)) as address,
+    ):
+        answer = await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+
+    assert answer.session.leader_address == LEADER_ADDRESS
+    assert answer.session.node.id == NODE.id
+
+
+@pytest.mark.parametrize("case", ["a small swarm", "a leader of an earlier release"])
+async def test_agents_are_sent_to_the_leader_where_nothing_is_relayed(case: str) -> None:
+    store = make_store(NODE)
+    async with leading(store, managers=()) as dispatcher:
+        is_old = case != "a small swarm"
+        async with (
+            serving(None if is_old else dispatcher) as leader,
+            relaying(store, Leadership(leader), nodes_min=1 if is_old else 2) as address,
+        ):
+            with pytest.raises(NotLeader) as refused:
+                await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+
+    assert refused.value.leader_address == (leader if is_old else LEADER_ADDRESS)
+
+
+async def test_an_agent_finds_another_manager_when_its_own_is_lost(tmp_path: Path) -> None:
+    store = make_store(NODE)
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        AsyncExitStack() as follower,
+        asyncio.timeout(PATIENCE_SECONDS),
+    ):
+        address = await follower.enter_async_context(relaying(store, Leadership(leader)))
+        link = a_link(address)
+        async with an_agent(link, tmp_path):
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+            relayed = dispatcher.sessions.get(NODE.id)
+            assert relayed is not None
+            link._addresses = [address, leader]
+
+            await follower.aclose()
+
+            await relayed.closed.wait()
+            await dispatcher.sessions.connected(NODE.id, is_patient=True)
+
+
+def test_a_node_has_time_to_find_another_manager_when_its_own_is_lost() -> None:
+    async def states() -> list[int]:
+        store = make_store(NODE)
+        first = pb.AgentMessage(hello=pb.Hello()).SerializeToString()
+        hello = pb.RelayedHello(session=1, node_id=NODE.id, first=first)
+        found = []
+        async with leading(store, managers=(), heartbeat_seconds=1.0) as dispatcher:
+            manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
+            link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
+            link.connection_made(_Wire())
+            link.data_received(framed(pb.RelayReport(hellos=[hello]).SerializeToString()))
+            await asyncio.sleep(1.5)
+            link.connection_lost(None)
+            # Three heartbeat periods from the loss, not from the node's last message.
+            for seconds in (2.5, 1.0):
+                await asyncio.sleep(seconds)
+                found.extend(node.status.state for node in store.view.nodes)
+        return found
+
+    assert run_virtually(states) == [pb.NODE_STATE_READY, pb.NODE_STATE_DOWN]

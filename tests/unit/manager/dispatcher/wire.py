@@ -1,0 +1,62 @@
+"""A dispatcher that is served by gRPC, and an agent that calls it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
+
+import grpc.aio
+import pytest
+
+from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.api import pb
+from swarmlet.api.v1 import dispatcher_pb2_grpc
+from swarmlet.manager import grpc as adapter
+from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.logbroker import LogBroker
+from swarmlet.manager.reports import ReportCollector
+from swarmlet.transport.authorization import Peer
+from tests.builders import NOW, a_node, make_store
+from tests.simulated import Behaviour, SimulatedRuntime
+from tests.unit.agent.fakes import make_agent, running
+
+NODE = a_node("worker", state=pb.NODE_STATE_UNKNOWN)
+
+
+@pytest.fixture(autouse=True)
+def _caller_is_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adapter, "peer_of", lambda _: Peer(NODE.id, pb.NODE_ROLE_WORKER, "cluster"))
+
+
+@asynccontextmanager
+async def serving(
+    dispatcher: Dispatcher,
+    broker: LogBroker,
+    leader_address: Callable[[], str] = lambda: "",
+    reports: ReportCollector | None = None,
+    calls: AgentCalls | None = None,
+    port: int = 0,
+) -> AsyncGenerator[str, None]:
+    server = grpc.aio.server()
+    reports = reports or ReportCollector(
+        make_store(), dispatcher.sessions, now=lambda: NOW, rng=random.Random(5)
+    )
+    calls = calls or AgentCalls(dispatcher.sessions, rng=random.Random(5))
+    service = adapter.DispatcherService(dispatcher, broker, reports, calls, leader_address=leader_address)
+    dispatcher_pb2_grpc.add_DispatcherServicer_to_server(service, server)
+    port = server.add_insecure_port(f"127.0.0.1:{port}")
+    await server.start()
+    try:
+        yield f"127.0.0.1:{port}"
+    finally:
+        await server.stop(None)
+
+
+def agent_at(addresses: list[str], state_dir: Path) -> AbstractAsyncContextManager[asyncio.Task[None]]:
+    link = LeaderLink(addresses, channel=grpc.aio.insecure_channel, rng=random.Random(3))
+    runtime = SimulatedRuntime("worker", behaviour=lambda _: Behaviour(log_lines=("hello",)))
+    return running(make_agent(link, runtime, state_dir, node_id=NODE.id))

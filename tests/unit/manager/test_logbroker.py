@@ -1,0 +1,370 @@
+"""Logs, fanned in from agents in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
+from swarmlet.control.logs import LogSubject
+from swarmlet.manager import logbroker
+from swarmlet.manager.dispatcher import sessions
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from swarmlet.manager.logbroker import LogBroker
+from swarmlet.store.store import Store
+from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, FakeAgent, leading
+
+OPTIONS = pb.LogOptions(stdout=True, tail=-1)
+FOLLOW = pb.LogOptions(stdout=True, tail=-1, follow=True)
+
+
+class Reader:
+    """Collects what service_logs yields."""
+
+    def __init__(
+        self, broker: LogBroker, subject: str | LogSubject, options: pb.LogOptions = OPTIONS
+    ) -> None:
+        """`subject` may be the id of a service."""
+        self.lines: list[bytes] = []
+        self.warnings: list[str] = []
+        self.more = asyncio.Event()
+        self._broker = broker
+        self.done = asyncio.create_task(
+            self._read(LogSubject(service_id=subject) if isinstance(subject, str) else subject, options)
+        )
+
+    async def _read(self, subject: LogSubject, options: pb.LogOptions) -> None:
+        async for response in self._broker.service_logs(subject, options):
+            self.lines += [line.data for line in response.lines]
+            self.warnings += response.warnings
+            self.more.set()
+
+    async def finished(self) -> None:
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            await self.done
+
+
+def _broker(store: Store, dispatcher: Dispatcher) -> LogBroker:
+    return LogBroker(store, dispatcher.sessions, now=lambda: NOW, rng=random.Random(2))
+
+
+async def _batches(agent: FakeAgent, index: int, lines: Sequence[bytes]) -> AsyncIterator[pb.LogBatch]:
+    subscription_id = agent.subscriptions[index].id
+    yield pb.LogBatch(
+        subscription_id=subscription_id,
+        lines=[pb.LogLine(data=data, node_id=agent.node_id) for data in lines],
+    )
+    yield pb.LogBatch(subscription_id=subscription_id, last=True)
+
+
+async def test_lines_of_all_nodes_come_together_and_then_it_ends() -> None:
+    nodes = [a_node("a"), a_node("b")]
+    service = a_service()
+    tasks = [a_task(service, slot=i + 1, node_id=node.id) for i, node in enumerate(nodes)]
+    store = make_store(*nodes, service, *tasks)
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agents = [await FakeAgent(dispatcher, node.id).connect() for node in nodes]
+        reader = Reader(broker, service.id)
+        for agent, line in zip(agents, (b"one", b"two"), strict=True):
+            await agent.until(lambda agent=agent: bool(agent.subscriptions))  # type: ignore[misc]
+            await broker.publish(agent.node_id, _batches(agent, 0, [line]))
+        await reader.finished()
+
+        assert sorted(reader.lines) == [b"one", b"two"]
+        assert reader.warnings == []
+        for agent in agents:
+            await agent.close()
+
+
+async def test_a_node_that_is_not_connected_is_warned_of() -> None:
+    node = a_node("gone", state=pb.NODE_STATE_DOWN)
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher:
+        reader = Reader(_broker(store, dispatcher), service.id)
+        await reader.finished()
+
+    assert reader.warnings == ["incomplete log stream: node gone is not available (web.1)"]
+
+
+async def test_a_node_that_is_away_for_a_moment_is_read_to_the_end() -> None:
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(broker, service.id)
+        await agent.until(lambda: bool(agent.subscriptions))
+        await agent.close()
+        again = await FakeAgent(dispatcher, node.id).connect()
+        await again.until(lambda: bool(again.subscriptions))
+        await broker.publish(again.node_id, _batches(again, 0, [b"late"]))
+        await reader.finished()
+        await again.close()
+
+    assert (reader.lines, reader.warnings) == ([b"late"], [])
+
+
+async def test_a_node_that_loses_only_its_connection_for_logs_is_read_to_the_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(logbroker, "SESSION_END_SECONDS", 0.05)
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async def broken(agent: FakeAgent) -> AsyncIterator[pb.LogBatch]:
+        yield pb.LogBatch(subscription_id=agent.subscriptions[0].id)
+        raise ConnectionError
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(broker, service.id)
+        await agent.until(lambda: bool(agent.subscriptions))
+        with pytest.raises(ConnectionError):
+            await broker.publish(node.id, broken(agent))
+        await agent.until(lambda: len(agent.subscriptions) == 3)
+        await broker.publish(node.id, _batches(agent, 2, [b"late"]))
+        await reader.finished()
+        await agent.close()
+
+    assert agent.subscriptions[1].close
+    assert (reader.lines, reader.warnings) == ([b"late"], [])
+
+
+async def test_a_node_that_leaves_in_between_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "RETURN_SECONDS_MAX", 0.05)
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(_broker(store, dispatcher), service.id)
+        await agent.until(lambda: bool(agent.subscriptions))
+        await agent.close()
+        await reader.finished()
+
+    assert reader.warnings == ["incomplete log stream: node h was disconnected (web.1)"]
+
+
+async def test_following_takes_in_new_tasks_and_ends_with_the_service() -> None:
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service)
+    task = a_task(service, node_id=node.id)
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(broker, service.id, FOLLOW)
+        await store.update(lambda tx: tx.create(task))
+        await agent.until(lambda: bool(agent.subscriptions))
+        await broker.publish(node.id, _batches(agent, 0, [b"new"]))
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            await reader.more.wait()
+        assert reader.lines == [b"new"]
+        assert not reader.done.done()
+
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        await reader.finished()
+        await agent.close()
+
+
+async def test_following_looks_only_at_tasks_that_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, slot=1, node_id=node.id))
+    looked_at: list[str] = []
+
+    def may_have_logs(task: pb.Task) -> bool:
+        looked_at.append(task.name)
+        return True
+
+    monkeypatch.setattr(logbroker, "_may_have_logs", may_have_logs)
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(_broker(store, dispatcher), service.id, FOLLOW)
+        await agent.until(lambda: len(agent.subscriptions) == 1)
+        looked_at.clear()
+        await store.update(lambda tx: tx.create(a_task(service, slot=2, node_id=node.id)))
+        await agent.until(lambda: len(agent.subscriptions) == 2)
+        reader.done.cancel()
+        await agent.close()
+
+    assert looked_at == ["web.2"]
+
+
+async def test_a_reader_that_goes_away_ends_the_subscription() -> None:
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(broker, service.id, FOLLOW)
+        await agent.until(lambda: bool(agent.subscriptions))
+        reader.done.cancel()
+        await agent.until(lambda: len(agent.subscriptions) == 2)
+
+        assert agent.subscriptions[1].close
+        with pytest.raises(NotFound):
+            await broker.publish(node.id, _batches(agent, 0, [b"late"]))
+        await agent.close()
+
+
+async def test_logs_of_a_service_that_does_not_exist_are_not_found() -> None:
+    store = make_store()
+
+    async with leading(store) as dispatcher:
+        with pytest.raises(NotFound):
+            await Reader(_broker(store, dispatcher), "nothing").finished()
+
+
+async def test_a_follower_reads_a_node_on_that_was_away_without_a_line_twice() -> None:
+    node = a_node()
+    service = a_service()
+    task = a_task(service, node_id=node.id)
+    store = make_store(node, service, task)
+
+    def lines(agent: FakeAgent, *texts: str) -> AsyncIterator[pb.LogBatch]:
+        async def batches() -> AsyncIterator[pb.LogBatch]:
+            batch = pb.LogBatch(subscription_id=agent.subscriptions[0].id)
+            for second, text in enumerate(texts):
+                line = batch.lines.add(task_id=task.id, data=text.encode())
+                line.timestamp.FromDatetime(NOW + timedelta(seconds=second))
+            yield batch
+
+        return batches()
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(broker, service.id, FOLLOW)
+        await agent.until(lambda: bool(agent.subscriptions))
+        await broker.publish(node.id, lines(agent, "one", "two"))
+        await agent.close()
+        again = await FakeAgent(dispatcher, node.id).connect()
+        await again.until(lambda: bool(again.subscriptions))
+        await broker.publish(node.id, lines(again, "one", "two", "three"))
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        await again.close()
+        await reader.finished()
+
+    assert task.id in again.subscriptions[0].options.since_of_task
+    assert reader.lines == [b"one", b"two", b"three"]
+    assert reader.warnings[0] == "incomplete log stream: node h was disconnected (web.1)"
+
+
+async def test_no_line_is_lost_with_a_node_that_waits_for_a_slow_reader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(logbroker, "QUEUE_BATCHES_MAX", 1)
+    node = a_node()
+    service = a_service()
+    task = a_task(service, node_id=node.id)
+    store = make_store(node, service, task)
+    texts = [b"one", b"two", b"three"]
+
+    async def batches(agent: FakeAgent) -> AsyncIterator[pb.LogBatch]:
+        subscription_id = agent.subscriptions[0].id
+        for second, text in enumerate(texts):
+            line = pb.LogLine(task_id=task.id, data=text)
+            line.timestamp.FromDatetime(NOW + timedelta(seconds=second))
+            yield pb.LogBatch(subscription_id=subscription_id, lines=[line])
+        yield pb.LogBatch(subscription_id=subscription_id, last=True)
+
+    async with leading(store) as dispatcher, asyncio.timeout(PATIENCE_SECONDS):
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        responses = broker.service_logs(LogSubject(service_id=service.id), OPTIONS)
+        read = [await _first_line(responses, broker, agent, batches(agent))]
+        again = await FakeAgent(dispatcher, node.id).connect()
+        await again.until(lambda: bool(again.subscriptions))
+        publishing = asyncio.create_task(broker.publish(node.id, batches(again)))
+        read += [line.data async for response in responses for line in response.lines]
+        await publishing
+        await again.close()
+
+    assert read == texts
+
+
+async def _first_line(
+    responses: AsyncGenerator[pb.ServiceLogsResponse, None],
+    broker: LogBroker,
+    agent: FakeAgent,
+    batches: AsyncIterator[pb.LogBatch],
+) -> bytes:
+    """Reads no more, so that the node has to wait, until its connection is lost."""
+    reading = asyncio.ensure_future(anext(responses))
+    await agent.until(lambda: bool(agent.subscriptions))
+    publishing = asyncio.create_task(broker.publish(agent.node_id, batches))
+    (line,) = (await reading).lines
+    await asyncio.sleep(0.05)
+    publishing.cancel()
+    await asyncio.wait([publishing])
+    await agent.close()
+    return line.data
+
+
+async def test_a_missing_log_is_told_of_once() -> None:
+    node = a_node()
+    service = a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+    error = "logs of task web.1 cannot be read: its container is gone"
+
+    async def batches(agent: FakeAgent) -> AsyncIterator[pb.LogBatch]:
+        yield pb.LogBatch(subscription_id=agent.subscriptions[0].id, error=error)
+
+    async with leading(store) as dispatcher:
+        broker = _broker(store, dispatcher)
+        reader = Reader(broker, service.id, FOLLOW)
+        for _ in range(2):
+            agent = await FakeAgent(dispatcher, node.id).connect()
+            await agent.until(lambda agent=agent: bool(agent.subscriptions))  # type: ignore[misc]
+            await broker.publish(node.id, batches(agent))
+            await agent.close()
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        await reader.finished()
+
+    assert sorted(reader.warnings) == [
+        f"incomplete log stream: node h says: {error}",
+        "incomplete log stream: node h was disconnected (web.1)",
+    ]
+
+
+async def test_a_stack_is_followed_with_the_services_that_it_gets() -> None:
+    node = a_node()
+    labels = {"stack": "shop"}
+    web, db, other = a_service("web", labels=labels), a_service("db", labels=labels), a_service("other")
+    tasks = [a_task(service, node_id=node.id) for service in (web, db, other)]
+    store = make_store(node, web, tasks[0], other, tasks[2])
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        subject = LogSubject(service_label="stack=shop")
+        reader = Reader(_broker(store, dispatcher), subject, FOLLOW)
+        await agent.until(lambda: len(agent.subscriptions) == 1)
+        await store.update(lambda tx: tx.create(db))
+        await store.update(lambda tx: tx.create(tasks[1]))
+        await agent.until(lambda: len(agent.subscriptions) == 2)
+        for service in (web, db):
+            await store.update(lambda tx, service=service: tx.delete(pb.Service, service.id))  # type: ignore[misc]
+        await agent.close()
+        await reader.finished()
+
+    assert [list(each.selector.task_ids) for each in agent.subscriptions[:2]] == [[t.id] for t in tasks[:2]]

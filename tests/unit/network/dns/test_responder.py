@@ -1,0 +1,179 @@
+"""One packet in, one packet out."""
+
+from __future__ import annotations
+
+import random
+from ipaddress import ip_address
+
+from dnslib import EDNS0, QTYPE, RCODE, DNSHeader, DNSRecord
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
+from swarmlet.network.dns.responder import Ask, Responder
+from tests.unit.network.dnstables import BOTH, TABLE
+
+SCOPE = BOTH
+
+
+def responder(table: NameTable | None = TABLE) -> Responder:
+    made = Responder(random.Random(1))
+    if table is not None:
+        made.use(table)
+    return made
+
+
+def ask(
+    name: str, kind: str = "A", *, of: Responder | None = None, over_tcp: bool = False, edns: int = 0
+) -> DNSRecord:
+    query = DNSRecord.question(name, kind)
+    if edns:
+        query.add_ar(EDNS0(udp_len=edns))
+    response = (of or responder()).respond(bytes(query.pack()), SCOPE, over_tcp=over_tcp)
+    assert isinstance(response, bytes)
+    answer = DNSRecord.parse(response)
+    assert answer.header.id == query.header.id
+    assert answer.header.qr == 1
+    return answer
+
+
+def values(answer: DNSRecord) -> list[str]:
+    return [str(record.rdata) for record in answer.rr]
+
+
+def many(count: int) -> NameTable:
+    tasks = tuple(
+        NamedTask((f"big.{i}",), (ip_address(f"10.0.{i >> 8}.{i & 255}"), ip_address(f"fd00::{i:x}")))
+        for i in range(1, count + 1)
+    )
+    return NameTable([NamedNetwork("n-front", "front", services=(NamedService("big", tasks=tasks),))])
+
+
+def test_a_name_is_answered_with_its_virtual_ip_for_five_seconds() -> None:
+    answer = ask("web")
+
+    assert values(answer) == ["10.0.1.2"]
+    assert (answer.rr[0].ttl, answer.header.aa, answer.header.rcode) == (5, 1, RCODE.NOERROR)
+
+
+def test_the_question_comes_back_as_it_was_written() -> None:
+    answer = ask("tAsKs.WeB")
+
+    assert str(answer.q.qname) == "tAsKs.WeB."
+    assert len(answer.rr) == 2
+
+
+def test_equal_addresses_take_turns_in_coming_first() -> None:
+    of = responder()
+
+    firsts = {values(ask("tasks.web", of=of))[0] for _ in range(40)}
+
+    assert firsts == {"10.0.1.3", "10.0.1.4"}
+
+
+def test_a_name_without_ipv6_has_an_empty_answer_and_is_not_denied() -> None:
+    answer = ask("web", "AAAA")
+
+    assert (answer.header.rcode, values(answer)) == (RCODE.NOERROR, [])
+    assert ask("web", "MX").header.rcode == RCODE.NOERROR
+
+
+def test_ipv6_addresses_are_answered() -> None:
+    service = NamedService("six", virtual_ips=(ip_address("10.0.1.2"), ip_address("fd00::2")))
+    of = responder(NameTable([NamedNetwork("n-front", "front", services=(service,))]))
+
+    assert values(ask("six", "AAAA", of=of)) == ["fd00::2"]
+    assert values(ask("six", "A", of=of)) == ["10.0.1.2"]
+
+
+def test_addresses_are_answered_with_names() -> None:
+    assert values(ask("4.1.0.10.in-addr.arpa", "PTR")) == ["web.2.bbb.front."]
+    assert values(ask("2.1.0.10.IN-ADDR.arpa", "PTR")) == ["web.front."]
+
+
+def test_what_no_network_knows_is_for_somebody_upstream() -> None:
+    for name, kind in (("example.com", "A"), ("9.9.9.10.in-addr.arpa", "PTR"), ("x.ip6.arpa", "PTR")):
+        response = responder().respond(bytes(DNSRecord.question(name, kind).pack()), SCOPE, over_tcp=False)
+        assert isinstance(response, Ask) and response.bytes_max == 512
+
+
+def test_before_the_first_table_nothing_is_denied() -> None:
+    assert ask("web", of=responder(None)).header.rcode == RCODE.SERVFAIL
+
+
+def test_a_new_table_is_used_at_once() -> None:
+    of = responder()
+    ask("web", of=of)
+
+    of.use(many(1))
+
+    assert isinstance(of.respond(bytes(DNSRecord.question("web").pack()), SCOPE, over_tcp=False), Ask)
+    assert values(ask("big", of=of)) == ["10.0.0.1"]
+
+
+def test_an_answer_that_does_not_fit_asks_for_tcp() -> None:
+    of = responder(many(300))
+
+    assert ask("big", of=of).header.tc == 1
+    assert len(values(ask("big", of=of, over_tcp=True))) == 300
+    assert ask("big", of=of, edns=1232).header.tc == 1
+
+
+def test_a_client_that_does_not_ask_over_tcp_is_told_as_much_as_fits() -> None:
+    of = responder(many(100))
+
+    # A header and the question take 21 of 512 bytes, an IPv4 address 16, an IPv6 address 28.
+    assert len(set(values(ask("big", of=of)))) == 30
+    assert len(set(values(ask("big", "AAAA", of=of)))) == 17
+    assert len(set(values(ask("big", "ANY", of=of)))) == 22
+
+
+def test_a_client_that_takes_more_is_given_more() -> None:
+    of = responder(many(60))
+
+    assert ask("big", of=of).header.tc == 1
+    assert len(values(ask("big", of=of, edns=4096))) == 60
+
+
+def test_each_of_two_clients_hears_of_its_own_networks() -> None:
+    of = responder()
+    query = bytes(DNSRecord.question("web").pack())
+
+    assert isinstance(of.respond(query, {"n-front": SCOPE["n-front"]}, over_tcp=False), bytes)
+    assert isinstance(of.respond(query, {"n-back": SCOPE["n-back"]}, over_tcp=False), Ask)
+
+
+def test_answers_are_not_answered() -> None:
+    packet = bytearray(DNSRecord(DNSHeader(qr=1)).pack())
+
+    assert responder().respond(bytes(packet), SCOPE, over_tcp=False) is None
+
+
+def test_a_question_that_is_none_is_told_so() -> None:
+    two = DNSRecord.question("web")
+    two.add_question(DNSRecord.question("cache").q)
+    update = DNSRecord(DNSHeader(opcode=5, qr=0), q=DNSRecord.question("web").q)
+
+    first = responder().respond(bytes(two.pack()), SCOPE, over_tcp=False)
+    second = responder().respond(bytes(update.pack()), SCOPE, over_tcp=False)
+
+    assert isinstance(first, bytes) and DNSRecord.parse(first).header.rcode == RCODE.FORMERR
+    assert isinstance(second, bytes) and DNSRecord.parse(second).header.rcode == RCODE.NOTIMP
+
+
+@given(st.binary(max_size=600))
+def test_garbage_never_breaks_it(packet: bytes) -> None:
+    responder().respond(packet, SCOPE, over_tcp=False)
+
+
+@given(
+    position=st.integers(0, 100),
+    value=st.integers(0, 255),
+    name=st.sampled_from(["web", "tasks.web.front", "4.1.0.10.in-addr.arpa"]),
+    kind=st.sampled_from(list(QTYPE.reverse)),
+)
+def test_a_damaged_question_never_breaks_it(position: int, value: int, name: str, kind: str) -> None:
+    packet = bytearray(DNSRecord.question(name, kind).pack())
+    packet[position % len(packet)] = value
+
+    responder().respond(bytes(packet), SCOPE, over_tcp=False)

@@ -1,0 +1,105 @@
+"""Which UDP flows begin anew when published ports change, on the host and in the ingress namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+from typing import TypeVar
+from unittest.mock import MagicMock
+
+import pytest
+
+from swarmlet.network.ingress import routing_mesh as ingress
+from swarmlet.network.ingress.backend import Forward
+from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
+from tests.unit.network.conntrack import Conntrack, Flow
+
+HOST, PLACE, RESOLVER = "127.0.0.1", "169.254.74.2", "198.51.100.53"
+TASK, OTHER = (IPv4Address("10.255.0.6"), 53), (IPv4Address("10.255.0.7"), 53)
+NETWORK = IngressNetwork("ingress", IPv4Interface("10.255.0.2/16"))
+
+T = TypeVar("T")
+
+
+class Node:
+    """An ingress whose rules nobody looks at."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+        self.host, self.inside = Conntrack(), Conntrack()
+        place = MagicMock()
+        place.plugged_into.return_value = NETWORK.network_id
+        for name in ("hold", "settle", "settle_network"):
+            getattr(place, name).return_value = 0
+        node = self
+
+        class Namespace:
+            def __init__(self, path: Path) -> None:
+                self._conntrack = node.inside if path.name.endswith("-ingress") else node.host
+
+            async def run(self, work: Callable[[], T]) -> T:
+                self._conntrack.replaces_the_kernel(monkeypatch, directory)
+                return work()
+
+        monkeypatch.setattr(ingress, "Namespace", Namespace)
+        monkeypatch.setattr(ingress, "HostSide", lambda *_: place)
+        monkeypatch.setattr(ingress, "Inside", lambda *_: place)
+        backend = MagicMock()
+        for rules in (backend.on_host.return_value, backend.inside.return_value):
+            rules.write.return_value = 0
+        self._ingress = Ingress("node", MagicMock(), backend=backend)
+
+    async def publish(self, *ports: Forward) -> None:
+        await self._ingress.sync(NETWORK, {str(port): port for port in ports})
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Node:
+    monkeypatch.setattr(ingress, "BACKENDS", ())
+    return Node(monkeypatch, tmp_path)
+
+
+def a_port(
+    *targets: tuple[IPv4Address, int], host_address: str = "", preserves_source: bool = False
+) -> Forward:
+    address = IPv4Address(host_address) if host_address else None
+    return Forward("udp", 53, targets, host_address=address, preserves_source=preserves_source)
+
+
+async def test_queries_to_a_resolver_outside_go_on_while_a_port_of_that_number_changes(node: Node) -> None:
+    query, published = Flow(RESOLVER, RESOLVER), Flow(HOST, PLACE, client_port=40001)
+    before = Flow(HOST, HOST, client_port=40002)
+    node.host.there = {query, published, before}
+
+    await node.publish(a_port(TASK))
+
+    assert node.host.there == {query, published}
+
+    await node.publish()
+
+    assert node.host.there == {query}
+
+
+async def test_flows_to_an_address_leave_a_port_that_is_published_on_another_one_now(node: Node) -> None:
+    await node.publish(a_port(TASK))
+    node.host.there = {Flow(HOST, PLACE)}
+
+    await node.publish(a_port(TASK, host_address="127.0.0.2"))
+
+    assert node.host.there == set()
+
+
+async def test_flows_to_a_task_go_on_until_its_port_or_the_source_that_it_sees_changes(node: Node) -> None:
+    flow = Flow(PLACE, str(TASK[0]))
+    await node.publish(a_port(TASK))
+    node.inside.there = {flow}
+
+    await node.publish(a_port(TASK, OTHER))
+    assert node.inside.there == {flow}
+
+    await node.publish(a_port(TASK, OTHER, preserves_source=True))
+    assert node.inside.there == set()
+
+    node.inside.there = {flow}
+    await node.publish(a_port((TASK[0], 54), preserves_source=True))
+    assert node.inside.there == set()

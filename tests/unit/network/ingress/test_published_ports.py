@@ -1,0 +1,154 @@
+"""Who publishes what, and when tasks need the ways back to their clients."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from ipaddress import IPv4Address
+from typing import cast
+from unittest.mock import Mock
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.network.ingress import published_ports as module
+from swarmlet.network.ingress.backend import Forwards, PortBackend
+from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.ingress.published_ports import ways_back
+from swarmlet.network.ingress.routing_mesh import Attach, IngressNetwork, ingress_ports
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.table import EndpointTable
+from tests.unit.network.endpoints import make_network
+
+ASKS = pb.PortConfig(published_port=8080, target_port=80, source=pb.PORT_SOURCE_PRESERVE)
+PLAIN = pb.PortConfig(published_port=8081, target_port=80)
+LOCAL = "127.93.0.1"
+"""An address of this machine that no other program uses."""
+
+
+@pytest.mark.parametrize(("ports", "needed"), [([PLAIN], False), ([PLAIN, ASKS], True)])
+def test_ways_back_are_there_before_a_service_that_asks_has_its_first_task(
+    ports: list[pb.PortConfig], needed: bool
+) -> None:
+    services = [pb.ServiceEndpoints(ports=[PLAIN]), pb.ServiceEndpoints(ports=ports)]
+
+    assert (ways_back(EndpointTable(services)) is not None) == needed
+
+
+class Embedded:
+    """Remembers which services this process publishes."""
+
+    def __init__(self) -> None:
+        self.published: list[str] = []
+
+    async def apply(self, table: EndpointTable) -> None:
+        self.published = [service.service_id for service in table.services]
+
+
+@pytest.mark.parametrize(("why_not", "published"), [("", []), ("no nftables", ["web"])])
+async def test_what_the_kernel_cannot_publish_this_process_does(
+    monkeypatch: pytest.MonkeyPatch, why_not: str, published: list[str]
+) -> None:
+    async def choose_backend(wanted) -> tuple[PortBackend | None, str]:
+        return None if why_not else NFTABLES, why_not
+
+    monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
+    monkeypatch.setattr(module, "choose_backend", choose_backend)
+    embedded = Embedded()
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, embedded))
+
+    await ports.start()
+    await ports.apply(EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[PLAIN])]))
+
+    assert embedded.published == published
+    await ports.apply(EndpointTable())
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+async def test_no_program_on_the_host_gets_a_port_that_the_kernel_publishes(
+    monkeypatch: pytest.MonkeyPatch, kind: socket.SocketKind
+) -> None:
+    async def choose_backend(wanted) -> tuple[PortBackend, str]:
+        return NFTABLES, ""
+
+    monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
+    monkeypatch.setattr(module, "choose_backend", choose_backend)
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()))
+    await ports.start()
+    with socket.socket(socket.AF_INET, kind) as program:
+        program.bind((LOCAL, 0))
+        address = program.getsockname()
+    protocol = pb.PORT_PROTOCOL_TCP if kind is socket.SOCK_STREAM else pb.PORT_PROTOCOL_UDP
+    port = pb.PortConfig(protocol=protocol, published_port=address[1], target_port=80, host_ip=LOCAL)
+
+    await ports.apply(EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[port])]))
+
+    with socket.socket(socket.AF_INET, kind) as program:
+        program.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, int(kind is socket.SOCK_STREAM))
+        with pytest.raises(OSError, match="Address already in use"):
+            program.bind(address)
+        await ports.apply(EndpointTable())
+        program.bind(address)
+
+
+class Kernel:
+    """Remembers what it publishes."""
+
+    published: Forwards
+
+    async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool) -> int:
+        self.published = ports
+        return 0
+
+
+async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    kernel, read = Kernel(), []
+
+    def read_ports(services: Iterable[pb.ServiceEndpoints], network_id: str) -> Forwards:
+        services = list(services)
+        read.extend(service.service_id for service in services)
+        return ingress_ports(services, network_id)
+
+    async def choose_backend(wanted) -> tuple[PortBackend, str]:
+        return NFTABLES, ""
+
+    monkeypatch.setattr(module, "Ingress", lambda *_, **__: kernel)
+    monkeypatch.setattr(module, "choose_backend", choose_backend)
+    monkeypatch.setattr(module, "ingress_ports", read_ports)
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()))
+    await ports.start()
+    web = pb.ServiceEndpoints(service_id="web", ports=[PLAIN])
+    api = pb.ServiceEndpoints(service_id="api", ports=[ASKS])
+    changed = pb.ServiceEndpoints(service_id="api", ports=[pb.PortConfig(published_port=1, target_port=80)])
+
+    await ports.sync(EndpointTable([web, api]), verify=False)
+    await ports.sync(EndpointTable([web, api]), verify=True)
+    await ports.sync(EndpointTable([web, changed]), verify=False)
+
+    assert read == ["web", "api", "api"]
+    assert kernel.published.keys() == {"8081/tcp", "1/tcp"}
+
+    await ports.sync(EndpointTable([web], {"n1": make_network(ingress=True)}), verify=False)
+
+    assert read == ["web", "api", "api", "web"]
+
+
+async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    asked: list[tuple[str, int]] = []
+
+    async def nobody_refuses(_: object, at: Iterable[tuple[str, int]]) -> list[OSError]:
+        asked.extend(at)
+        return []
+
+    monkeypatch.setattr(module, "refusals", nobody_refuses)
+    ports = Mock(uses_kernel=True, embedded=PortProxy("127.0.0.1"))
+    table = EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[PLAIN])])
+
+    report = await module.probe_published(
+        table, ports, pb.NetworkExamination(), node_id="here", address=IPv4Address("192.0.2.1")
+    )
+
+    assert asked == [("127.0.0.1", 8081)]
+    assert [probe.answered for probe in report.ports] == [True]

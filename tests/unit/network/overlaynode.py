@@ -1,0 +1,224 @@
+"""A node between an engine and a table, with a kernel that can be told to refuse."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import NotFound
+from swarmlet.network import dataplane as plane
+from swarmlet.network import sandboxes
+from swarmlet.network.balancer.nftables import NftablesBalancer
+from swarmlet.network.dataplane import KernelPlane
+from swarmlet.network.diagnostics import probes
+from swarmlet.network.overlay_spec import Difference, EncryptionKeys, OverlayFailed, OverlaySpec, Repairs
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.sandbox import Sandbox
+from swarmlet.network.table import EndpointTable
+from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, BalancerFailed
+from tests.unit.network.endpoints import make_endpoint, make_network, make_service
+
+T = TypeVar("T")
+
+ADDRESS = IPv4Interface("10.0.1.9/24")
+OPTIONS = {networks.ENGINE_TASK_OPTION: "t1"}
+
+
+@dataclass
+class FakeOverlays:
+    refuses: str = ""
+    specs: Sequence[OverlaySpec] = ()
+    keys: EncryptionKeys | None = None
+    plugged: set[str] = field(default_factory=set)
+    syncs: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def sync(
+        self,
+        specs: Sequence[OverlaySpec],
+        *,
+        underlay: object = None,
+        keys: EncryptionKeys | None = None,
+        verify: bool = True,
+    ) -> Repairs:
+        self.syncs.set()
+        self.keys = keys
+        if self.refuses:
+            raise OverlayFailed(self.refuses)
+        self.specs = specs
+        return Repairs(drift={"fdb": 1} if verify else {})
+
+    async def compare(self, specs: Sequence[OverlaySpec]) -> dict[str, list[Difference]]:
+        return {spec.network_id: [Difference("fdb", "no FDB entry")] for spec in specs}
+
+    async def attach(self, network_id: str, mac: str) -> str:
+        if network_id not in {spec.network_id for spec in self.specs}:
+            raise NotFound(f"no network {network_id}")
+        self.plugged.add(mac)
+        return "swl1"
+
+    async def detach(self, network_id: str, mac: str) -> None:
+        self.plugged.discard(mac)
+
+    async def close(self) -> None:
+        return
+
+
+class FakePorts:
+    repaired = 0
+    uses_kernel = True
+
+    def __init__(self, node_id: str, attach: object, embedded: PortProxy) -> None:
+        self.embedded = embedded
+
+    async def start(self, balancer: str) -> None:
+        return
+
+    async def sync(self, table: EndpointTable, *, verify: bool) -> int:
+        return self.repaired if verify else 0
+
+    async def apply(self, table: EndpointTable) -> None:
+        return
+
+    async def traffic(self, table: EndpointTable) -> Mapping[tuple[str, str], Traffic]:
+        return {("web", "80/tcp"): Traffic(connections=7)}
+
+    async def remove(self) -> None:
+        return
+
+    async def close(self) -> None:
+        return
+
+
+@dataclass
+class Node:
+    """A node with its files; `plane` makes a daemon on it."""
+
+    directory: Path
+    overlays: FakeOverlays = field(default_factory=FakeOverlays)
+    planes: list[KernelPlane] = field(default_factory=list)
+
+    @property
+    def state(self) -> Path:
+        return self.directory / "attachments.json"
+
+    async def plane(
+        self,
+        guests_changed: Callable[[], None] = lambda: None,
+        *,
+        without_encryption: str = "",
+        remembered: EndpointTable | None = None,
+    ) -> KernelPlane:
+        for before in self.planes:
+            await before.close()
+        found = KernelPlane(
+            node_id="here",
+            address=IPv4Address("192.168.0.1"),
+            state=self.state,
+            make_balancer=NftablesBalancer,
+            ports=PortProxy("127.0.0.1"),
+            rng=random.Random(1),
+            overlays=self.overlays,  # type: ignore[arg-type]
+            plugins=self.directory / "plugins",
+            guests_changed=guests_changed,
+            without_encryption=without_encryption,
+        )
+        await found.start(remembered)
+        self.planes.append(found)
+        return found
+
+    async def attached(self, plane: KernelPlane) -> None:
+        await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
+        await plane.driver.attach("engine1", "e1", ADDRESS, OPTIONS)
+
+    async def join(self, plane: KernelPlane) -> str:
+        return await plane.driver.join("e1", self.directory / "sandbox")
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(plane, "PublishedPorts", FakePorts)
+    monkeypatch.setattr(plane, "REPAIR_SECONDS", 0.05)
+    # Nobody is there to answer, and raw sockets would need root.
+    monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.01,))
+    monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
+    found = Node(tmp_path)
+    yield found
+    for each in found.planes:
+        await each.close()
+
+
+def make_table() -> EndpointTable:
+    nodes = {
+        n: pb.NodeAddress(node_id=n, address=f"192.168.0.{i}") for i, n in enumerate(("here", "there"), 1)
+    }
+    return EndpointTable(
+        [make_service(make_endpoint("t1", "there", "10.0.1.5"))], {"n1": make_network()}, nodes
+    )
+
+
+async def until(true: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not true():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+class Container(Sandbox):
+    """One whose interface is not in it until `is_up`."""
+
+    is_up = False
+
+    async def open(self) -> None:
+        self._namespace = self  # type: ignore[assignment]
+        self._balancer = self  # type: ignore[assignment]
+
+    async def run(self, work: Callable[[], T]) -> T:
+        return await asyncio.to_thread(work)
+
+    def _sync(self, balancer: object, wanted: object, *, verify: bool) -> Mapping[str, int]:
+        if not self.is_up:
+            raise BalancerFailed("no interface")
+        return {}
+
+    async def close(self) -> None:
+        return
+
+
+class Damaged(Container):
+    """Somebody else is always at work in it."""
+
+    is_up = True
+
+    def _sync(self, balancer: object, wanted: object, *, verify: bool) -> Mapping[str, int]:
+        return {"service": 2, "return_path": 0, "names": 1} if verify else {}
+
+    async def called(self) -> Mapping[Address, Traffic]:
+        return {IPv4Address("10.0.1.2"): Traffic(connections=2)}
+
+
+async def joined(node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Container]) -> KernelPlane:
+    """A plane with one such container."""
+    monkeypatch.setattr(sandboxes, "Sandbox", kind)
+    monkeypatch.setattr(sandboxes, "is_sandbox", lambda path: True)
+    found = await node.plane()
+    await found.apply(make_table())
+    await node.attached(found)
+    await node.join(found)
+    (sandbox,) = found._sandboxes._by_path.values()
+    await until(lambda: sandbox.is_open and sandbox.is_beginning is not kind.is_up)
+    return found
+
+
+async def damaged(node: Node, monkeypatch: pytest.MonkeyPatch) -> KernelPlane:
+    """A plane with a damaged container, which repairs nothing by itself."""
+    monkeypatch.setattr(plane, "REPAIR_SECONDS", 1000.0)
+    monkeypatch.setattr(FakePorts, "repaired", 3)
+    return await joined(node, monkeypatch, Damaged)

@@ -1,0 +1,236 @@
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Mapping
+from ipaddress import IPv4Interface, IPv6Interface
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition, NotFound
+from swarmlet.network.plugin.server import DockerPlugin
+
+ENDPOINT = {
+    "NetworkID": "n1",
+    "EndpointID": "e1",
+    "Interface": {"Address": "10.9.1.5/24", "MacAddress": ""},
+    "Options": {"swarmlet.task": "t1", "com.docker.network.portmap": []},
+}
+
+
+class Host:
+    """Says what it was asked."""
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[object, ...]] = []
+
+    async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
+        self.calls.append(("network", engine_network, dict(options)))
+
+    async def network_removed(self, engine_network: str) -> None:
+        self.calls.append(("network gone", engine_network))
+
+    async def attach(
+        self,
+        engine_network: str,
+        endpoint: str,
+        address: IPv4Interface,
+        options: Mapping[str, str],
+        address6: IPv6Interface | None = None,
+    ) -> str:
+        addresses = " ".join(str(each) for each in (address, address6) if each)
+        self.calls.append(("attach", engine_network, endpoint, addresses, dict(options)))
+        return "02:42:0a:09:01:05"
+
+    async def join(self, endpoint: str, sandbox: Path) -> str:
+        if endpoint == "broken":
+            raise RuntimeError("a defect")
+        if endpoint != "e1":
+            raise NotFound(f"endpoint {endpoint} was not created")
+        self.calls.append(("join", endpoint, sandbox))
+        return "swl1"
+
+    async def leave(self, endpoint: str) -> None:
+        self.calls.append(("leave", endpoint))
+
+    async def detach(self, endpoint: str) -> None:
+        self.calls.append(("detach", endpoint))
+
+
+class Engine:
+    """Speaks to the plugin as an engine does."""
+
+    def __init__(self, path: Path, host: Host) -> None:
+        self.path = path
+        self.host = host
+
+    async def call(self, name: str, arguments: object) -> Any:
+        return await self.post(name, json.dumps(arguments).encode())
+
+    async def post(self, name: str, body: bytes, method: str = "POST") -> Any:
+        connector = aiohttp.UnixConnector(str(self.path))
+        async with (
+            aiohttp.ClientSession(connector=connector) as session,
+            session.request(method, f"http://plugin/{name}", data=body) as response,
+        ):
+            return json.loads(await response.read())
+
+
+@pytest.fixture
+async def engine(tmp_path: Path) -> AsyncIterator[Engine]:
+    host = Host()
+    plugin = DockerPlugin(host, name="swarmlet", directory=tmp_path)
+    await plugin.start()
+    yield Engine(tmp_path / "swarmlet.sock", host)
+    await plugin.close()
+
+
+async def test_engine_learns_that_it_is_a_network_driver(engine: Engine) -> None:
+    assert await engine.post("Plugin.Activate", b"") == {"Implements": ["NetworkDriver"]}
+    assert (await engine.post("NetworkDriver.GetCapabilities", b""))["Scope"] == "local"
+
+
+async def test_a_network_is_told_with_its_options(engine: Engine) -> None:
+    options = {
+        "com.docker.network.generic": {"swarmlet.network": "abc"},
+        "com.docker.network.enable_ipv6": False,
+    }
+
+    answer = await engine.call("NetworkDriver.CreateNetwork", {"NetworkID": "n1", "Options": options})
+
+    assert answer == {}
+    assert engine.host.calls == [("network", "n1", {"swarmlet.network": "abc"})]
+
+
+async def test_an_endpoint_gets_its_hardware_address_unless_the_engine_gave_it_that(engine: Engine) -> None:
+    chosen = {**ENDPOINT, "Interface": {"Address": "10.9.1.5/24", "MacAddress": "02:42:0a:09:01:05"}}
+
+    given = await engine.call("NetworkDriver.CreateEndpoint", ENDPOINT)
+    kept = await engine.call("NetworkDriver.CreateEndpoint", chosen)
+
+    assert given == {"Interface": {"MacAddress": "02:42:0a:09:01:05"}}
+    assert kept == {"Interface": {}}
+    assert engine.host.calls[0] == ("attach", "n1", "e1", "10.9.1.5/24", {"swarmlet.task": "t1"})
+
+
+async def test_another_hardware_address_which_no_node_would_send_to_is_refused(engine: Engine) -> None:
+    chosen = {**ENDPOINT, "Interface": {"Address": "10.9.1.5/24", "MacAddress": "02:42:00:00:00:01"}}
+
+    answer = await engine.call("NetworkDriver.CreateEndpoint", chosen)
+
+    assert 'leave out "--mac-address"' in answer.get("Err", "")
+    assert engine.host.calls == []
+
+
+async def test_an_endpoint_may_have_an_ipv6_address_too(engine: Engine) -> None:
+    interface = {"Address": "10.9.1.5/24", "AddressIPv6": "fd00:9::5/64", "MacAddress": ""}
+
+    given = await engine.call("NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": interface})
+
+    assert given == {"Interface": {"MacAddress": "02:42:0a:09:01:05"}}
+    assert engine.host.calls[0][3] == "10.9.1.5/24 fd00:9::5/64"
+
+
+@pytest.mark.parametrize("address", ["10.9.1.5/24", "fd00::1/129", "x", {"a": 1}])
+async def test_an_endpoint_with_something_else_for_its_ipv6_address_is_refused(
+    engine: Engine, address: object
+) -> None:
+    interface = {"Address": "10.9.1.5/24", "AddressIPv6": address}
+
+    assert "Err" in await engine.call("NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": interface})
+
+
+async def test_join_names_the_interface_and_no_gateway(engine: Engine) -> None:
+    answer = await engine.call(
+        "NetworkDriver.Join", {"EndpointID": "e1", "SandboxKey": "/run/docker/netns/x"}
+    )
+
+    assert answer == {"InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"}}
+
+
+async def test_what_the_host_refuses_is_the_engines_error(engine: Engine) -> None:
+    answer = await engine.call("NetworkDriver.Join", {"EndpointID": "e9", "SandboxKey": "/x"})
+
+    assert answer == {"Err": "endpoint e9 was not created"}
+
+
+async def test_a_defect_is_an_error_of_one_call(engine: Engine) -> None:
+    assert (
+        "a defect"
+        in (await engine.call("NetworkDriver.Join", {"EndpointID": "broken", "SandboxKey": "/x"}))["Err"]
+    )
+    assert await engine.call("NetworkDriver.Leave", {"EndpointID": "e1"}) == {}
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"{",
+        b"[]",
+        b"null",
+        b'"x"',
+        b"{}",
+        b'{"EndpointID": 7}',
+        b'{"EndpointID": ""}',
+        b"\xff\x00",
+        b"[" * 90_000,
+    ],
+)
+async def test_garbage_is_refused_and_does_no_harm(engine: Engine, body: bytes) -> None:
+    for call in ("CreateNetwork", "DeleteNetwork", "CreateEndpoint", "DeleteEndpoint", "Join", "Leave"):
+        assert "Err" in await engine.post(f"NetworkDriver.{call}", body)
+
+    assert engine.host.calls == []
+
+
+@pytest.mark.parametrize("address", ["", "10.9.1.5/99", "fd00::1/64", "x", None, {"a": 1}])
+async def test_an_endpoint_without_a_proper_address_is_refused(engine: Engine, address: object) -> None:
+    answer = await engine.call(
+        "NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": {"Address": address}}
+    )
+
+    assert "Err" in answer
+    assert engine.host.calls == []
+
+
+async def test_unknown_calls_are_nothing_to_do(engine: Engine) -> None:
+    assert await engine.post("NetworkDriver.ProgramExternalConnectivity", b"{}") == {}
+    assert await engine.post("../../etc/passwd", b"", method="GET") == {}
+
+
+async def test_a_second_daemon_is_refused(engine: Engine) -> None:
+    second = DockerPlugin(Host(), name="swarmlet", directory=engine.path.parent)
+
+    with pytest.raises(FailedPrecondition, match="another swarmlet daemon"):
+        await second.start()
+
+    await second.close()
+    assert await engine.post("NetworkDriver.EndpointOperInfo", b"{}") == {"Value": {}}
+
+
+async def test_a_socket_that_was_removed_is_made_again(tmp_path: Path) -> None:
+    plugin = DockerPlugin(Host(), name="swarmlet", directory=tmp_path)
+    await plugin.start()
+    engine = Engine(tmp_path / "swarmlet.sock", Host())
+    engine.path.unlink()
+
+    await plugin.stay_reachable()
+
+    assert await engine.post("Plugin.Activate", b"") == {"Implements": ["NetworkDriver"]}
+    await plugin.close()
+
+
+async def test_a_successor_takes_the_socket_over(tmp_path: Path) -> None:
+    first, second = (DockerPlugin(Host(), name="swarmlet", directory=tmp_path) for _ in range(2))
+    await first.start()
+    await first.close()
+    # As after a kill: the file is there, and nobody listens.
+    (tmp_path / "swarmlet.sock").touch()
+
+    await second.start()
+
+    assert await Engine(tmp_path / "swarmlet.sock", Host()).post("Plugin.Activate", b"")
+    await second.close()

@@ -1,0 +1,97 @@
+"""Published ports that are asked by their node: the daemon's own, with real sockets."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.network.proxy import port_probes as portprobes
+from swarmlet.network.proxy.port_probes import probe_host_ports
+from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.table import EndpointTable
+from tests.freeport import free_port
+from tests.unit.network.servers import HOST, Server, a_table
+
+
+async def asked(proxy: PortProxy) -> pb.PortProbe:
+    report = await proxy.examine(pb.NetworkExamination())
+    assert report.asked_ports
+    (probe,) = report.ports
+    return probe
+
+
+async def test_a_port_answers_when_a_task_does() -> None:
+    server, port = await Server("task").start(), free_port()
+    proxy = PortProxy(HOST)
+
+    await proxy.apply(a_table(port))
+    assert (await asked(proxy)).error == "no task serves it"
+
+    await proxy.apply(a_table(port, server.endpoint()))
+    assert (await asked(proxy)).answered
+
+    await server.kill()
+    refused = await asked(proxy)
+    assert (refused.answered, refused.refused_by_tasks) == (False, True)
+    await proxy.close()
+
+
+async def test_a_port_that_somebody_else_has_does_not_answer() -> None:
+    proxy = PortProxy(HOST)
+    with socket.create_server((HOST, 0)) as other:
+        await proxy.apply(a_table(other.getsockname()[1]))
+
+        assert "cannot be bound" in (await asked(proxy)).error
+    await proxy.close()
+
+
+@pytest.mark.parametrize(("bound", "answers"), [(True, True), (False, False)])
+async def test_a_datagram_that_is_refused_is_no_answer(bound: bool, answers: bool) -> None:
+    port = free_port()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task:
+        task.bind((HOST, 0))
+        number = task.getsockname()[1]
+        if not bound:
+            task.close()
+        config = pb.PortConfig(protocol=pb.PORT_PROTOCOL_UDP, published_port=port, target_port=53)
+        endpoint = pb.TaskEndpoint(task_id="t", state=pb.ENDPOINT_STATE_ACTIVE)
+        endpoint.addresses.add(protocol=config.protocol, target_port=53, address=HOST, port=number)
+        proxy = PortProxy(HOST)
+        await proxy.apply(EndpointTable([pb.ServiceEndpoints(ports=[config], endpoints=[endpoint])]))
+
+        assert (await asked(proxy)).answered == answers
+        await proxy.close()
+
+
+@pytest.mark.parametrize(("host", "family"), [(HOST, socket.AF_INET), ("::1", socket.AF_INET6)])
+async def test_a_datagram_reaches_a_task_on_either_kind_of_address(
+    host: str, family: socket.AddressFamily
+) -> None:
+    with socket.socket(family, socket.SOCK_DGRAM) as task:
+        task.bind((host, 0))
+        number = task.getsockname()[1]
+        port = pb.PortConfig(protocol=pb.PORT_PROTOCOL_UDP, published_port=number, host_ip=host)
+
+        (probe,) = await probe_host_ports([("dns", port)], "dns", HOST)
+
+    assert (probe.answered, probe.error) == (True, "")
+
+
+async def test_ports_of_a_node_behind_a_router_are_asked_at_an_address_that_it_has(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    asked: list[tuple[str, int]] = []
+
+    async def nobody_refuses(_: object, at: Iterable[tuple[str, int]]) -> list[OSError]:
+        asked.extend(at)
+        return []
+
+    monkeypatch.setattr(portprobes, "refusals", nobody_refuses)
+    port = pb.PortConfig(published_port=8080, publish_mode=pb.PUBLISH_MODE_HOST)
+
+    await probe_host_ports([("web", port)], "web", "192.0.2.1")
+
+    assert asked == [(HOST, 8080)]

@@ -1,0 +1,220 @@
+"""Who is still heard as a manager, by a store that may be behind."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotLeader, PermissionDenied
+from swarmlet.ca.identity import Identity
+from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
+from swarmlet.node import manager as manager_module
+from swarmlet.node import membership
+from swarmlet.node.manager import Manager
+from swarmlet.node.membership import MembershipServicer
+from swarmlet.node.security.peer_roles import PeerGuard, Standing
+from swarmlet.raft.node import RaftNode
+from swarmlet.store.store import Store
+from swarmlet.transport.authorization import Peer
+from tests.builders import make_store
+
+MANAGER, WORKER = pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER
+APPLIED = 100
+LEADER = "leader:2377"
+
+
+class FakeRaft:
+    """Raft as this manager has it; it keeps what it is told."""
+
+    def __init__(self, *members: str, is_leader: bool = True) -> None:
+        self.core = SimpleNamespace(
+            members=dict.fromkeys(members, ""), applied_index=APPLIED, term=5, generation=1
+        )
+        self.members = [pb.RaftMember(node_id=m) for m in members]
+        self.is_leader = is_leader
+        self.heard: list[pb.RaftMessage] = []
+        self.changes: list[tuple[str, str]] = []
+
+    def on_message(self, _peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
+        self.heard.append(message)
+        return None
+
+    async def barrier(self) -> None:
+        if not self.is_leader:
+            raise NotLeader(LEADER)
+
+    async def add_member(self, member: pb.RaftMember) -> None:
+        self.changes.append(("add", member.node_id))
+
+    async def remove_member(self, node_id: str) -> None:
+        self.changes.append(("remove", node_id))
+
+
+def a_store(**roles: pb.NodeRole.ValueType) -> Store:
+    nodes = [pb.Node(id=node_id, spec=pb.NodeSpec(role=role)) for node_id, role in roles.items()]
+    return make_store(pb.Cluster(id="c1"), *nodes)
+
+
+def standing(store: Store, raft: FakeRaft) -> Standing:
+    return Standing(store, cast(RaftNode, raft))
+
+
+def caller(node_id: str = "m2", role_version: int = 10) -> Peer:
+    """By the certificate of a manager."""
+    return Peer(node_id, MANAGER, "c1", role_version)
+
+
+def test_a_manager_is_one_as_long_as_it_is_to_be_one() -> None:
+    store = a_store(m2=MANAGER, m3=WORKER)
+
+    assert not standing(store, FakeRaft()).is_demoted(caller("m2"))
+    assert standing(store, FakeRaft()).is_demoted(caller("m3"))
+    assert standing(store, FakeRaft()).is_demoted(caller("gone"))
+
+
+def test_a_manager_that_still_has_its_vote_is_not_demoted_yet() -> None:
+    assert not standing(a_store(m2=WORKER), FakeRaft("m2")).is_demoted(caller())
+
+
+@pytest.mark.parametrize("store", [a_store(m2=WORKER), a_store()], ids=["a worker here", "unknown here"])
+def test_who_became_a_manager_later_than_is_known_here_is_one_for_all_but_the_leader(store: Store) -> None:
+    newer = caller(role_version=APPLIED + 1)
+    behind = standing(store, FakeRaft(is_leader=False))
+
+    assert not behind.is_demoted(newer)
+    assert not behind.is_removed(newer)
+    assert behind.is_demoted(caller(role_version=APPLIED))
+    assert standing(store, FakeRaft()).is_demoted(newer)
+
+
+def test_a_manager_without_the_swarms_state_holds_nothing_against_anybody() -> None:
+    new = standing(make_store(), FakeRaft(is_leader=False))
+
+    assert not new.is_demoted(caller())
+    assert not new.is_removed(caller())
+
+
+def test_a_demoted_manager_relays_no_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manager_module, "admit", lambda *_, **__: caller("m2"))
+    accepted: list[Peer] = []
+    manager = Manager.__new__(Manager)
+    manager._identity = lambda: cast(Identity, SimpleNamespace(cluster_id="c1"))
+    manager._standing = standing(a_store(m2=WORKER), FakeRaft())
+    manager._relayed = cast(RelayedSessions, SimpleNamespace(accept=accepted.append))
+
+    with pytest.raises(PermissionDenied, match="is not a swarm manager any more"):
+        manager._admit_relay(asyncio.Transport())
+
+    manager._standing = standing(a_store(m2=MANAGER), FakeRaft())
+    manager._admit_relay(asyncio.Transport())
+    assert accepted == [caller("m2")]
+
+
+FORGED = [
+    pb.RaftMessage(term=5, generation=1, append_entries=pb.AppendEntries()),
+    pb.RaftMessage(term=5, generation=1, request_vote=pb.RequestVote(transfer=True)),
+    pb.RaftMessage(term=6, generation=1, append_reply=pb.AppendReply()),
+    pb.RaftMessage(term=5, generation=1, snapshot_chunk=pb.SnapshotChunk()),
+    pb.RaftMessage(term=5, generation=1, timeout_now=pb.TimeoutNow()),
+    pb.RaftMessage(term=5, generation=2, removed=pb.Removed()),
+]
+HARMLESS = [
+    pb.RaftMessage(term=6, generation=1, request_vote=pb.RequestVote(pre_vote=True)),
+    pb.RaftMessage(term=5, generation=1, append_reply=pb.AppendReply()),
+    pb.RaftMessage(term=9, generation=0, append_entries=pb.AppendEntries()),
+]
+
+
+def test_raft_hears_of_a_demoted_manager_only_what_it_is_told_so_for() -> None:
+    raft = FakeRaft()
+    guard = PeerGuard(cast(RaftNode, raft), standing(a_store(m2=WORKER, m3=MANAGER), raft))
+    guard.let_in(caller("m2"))
+    guard.let_in(caller("m3"))
+
+    for message in FORGED + HARMLESS:
+        guard.on_message("m2", message)
+    assert raft.heard == HARMLESS
+
+    raft.heard.clear()
+    for message in FORGED:
+        guard.on_message("m3", message)
+    assert raft.heard == FORGED
+
+
+# ---- into the group
+
+
+class Refused(Exception):
+    pass
+
+
+class FakeContext:
+    def __init__(self) -> None:
+        self.trailers: dict[str, str] = {}
+
+    def set_trailing_metadata(self, trailers: tuple[tuple[str, str], ...]) -> None:
+        self.trailers = dict(trailers)
+
+    async def abort(self, code: grpc.StatusCode, text: str) -> None:
+        raise Refused(code, text)
+
+
+async def ask(
+    monkeypatch: pytest.MonkeyPatch, raft: FakeRaft, store: Store, request: Any, context: FakeContext
+) -> None:
+    monkeypatch.setattr(membership, "peer_of", lambda _: caller())
+    service = MembershipServicer(cast(RaftNode, raft), is_demoted=standing(store, raft).is_demoted)
+    is_join = isinstance(request, pb.JoinMemberRequest)
+    await (service.Join if is_join else service.Remove)(request, cast(Any, context))
+
+
+JOIN = pb.JoinMemberRequest(member=pb.RaftMember(node_id="m2", address="here:2377"))
+
+
+async def test_a_demoted_manager_does_not_come_back_into_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    raft = FakeRaft()
+
+    with pytest.raises(Refused) as refused:
+        await ask(monkeypatch, raft, a_store(m2=WORKER), JOIN, FakeContext())
+
+    assert refused.value.args == (
+        grpc.StatusCode.FAILED_PRECONDITION,
+        "node m2 is not a swarm manager any more",
+    )
+    assert raft.changes == []
+
+
+@pytest.mark.parametrize(("role", "members"), [(MANAGER, ()), (WORKER, ("m2",))], ids=["promoted", "voting"])
+async def test_who_is_a_manager_or_still_votes_is_let_in(
+    monkeypatch: pytest.MonkeyPatch, role: pb.NodeRole.ValueType, members: tuple[str, ...]
+) -> None:
+    raft = FakeRaft(*members)
+
+    await ask(monkeypatch, raft, a_store(m2=role), JOIN, FakeContext())
+
+    assert raft.changes == [("add", "m2")]
+
+
+async def test_only_the_leader_sends_a_manager_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = FakeContext()
+
+    with pytest.raises(Refused) as refused:
+        await ask(monkeypatch, FakeRaft(is_leader=False), a_store(m2=WORKER), JOIN, context)
+
+    assert refused.value.args[0] is NotLeader().code
+    assert LEADER in context.trailers.values()
+
+
+async def test_a_demoted_manager_takes_away_no_vote_but_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    raft, store = FakeRaft(), a_store(m2=WORKER, m3=MANAGER)
+
+    with pytest.raises(Refused, match="is not a swarm manager any more"):
+        await ask(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m3"), FakeContext())
+    await ask(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m2"), FakeContext())
+
+    assert raft.changes == [("remove", "m2")]

@@ -1,0 +1,43 @@
+"""The daemon's words to whoever started it, received as systemd receives them."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from swarmlet.node.sockets.systemd import READY, STOPPING, notify, take_address
+
+
+@pytest.mark.parametrize("name", ["{directory}/notify", "@swarmlet-test-{pid}"])
+def test_service_manager_hears_what_it_is_told(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = name.format(directory=tmp_path, pid=os.getpid())
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(address.replace("@", "\0"))
+        monkeypatch.setenv("NOTIFY_SOCKET", address)
+
+        taken = take_address()
+        notify(taken, READY)
+        notify(taken, STOPPING)
+
+        assert [receiver.recv(99), receiver.recv(99)] == [b"READY=1", b"STOPPING=1"]
+
+
+def test_tasks_do_not_inherit_the_way_to_speak_for_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
+
+    take_address()
+
+    assert "NOTIFY_SOCKET" not in os.environ
+
+
+def test_a_service_manager_that_is_gone_stops_nobody(tmp_path: Path) -> None:
+    with capture_logs() as logs:
+        notify(str(tmp_path / "gone"), READY)
+
+    assert [entry["log_level"] for entry in logs] == ["warning"]

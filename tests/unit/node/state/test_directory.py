@@ -1,0 +1,65 @@
+"""What a state directory says of the versions that used it."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from swarmlet import __version__
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.node.sockets.local import open_socket
+from swarmlet.node.state.directory import FORMAT, Membership, StateDir
+
+
+def test_a_directory_of_a_later_format_is_refused_and_let_go_of(tmp_path: Path) -> None:
+    file = tmp_path / "version.json"
+    file.write_text(json.dumps({"format": FORMAT + 1, "version": "9.1"}))
+
+    with pytest.raises(FailedPrecondition, match=r"written by Swarmlet 9\.1 in format 2; .* up to 1\. Start"):
+        StateDir(tmp_path)
+
+    file.unlink()
+    StateDir(tmp_path).close()
+
+
+def test_a_directory_of_before_is_taken_over(tmp_path: Path) -> None:
+    file = tmp_path / "version.json"
+    file.write_text(json.dumps({"format": FORMAT, "version": "0.0.1"}))
+
+    state = StateDir(tmp_path)
+    state.note_version()
+
+    assert json.loads(file.read_text()) == {"format": FORMAT, "version": __version__}
+    state.close()
+
+
+def test_what_a_later_version_adds_to_the_membership_is_no_damage(tmp_path: Path) -> None:
+    state = StateDir(tmp_path)
+    membership = Membership("one", "swarm", "10.0.0.1:2377", ("10.0.0.1:2377",))
+    state.save_membership(membership)
+    file = tmp_path / "node.json"
+    file.write_text(json.dumps({**json.loads(file.read_text()), "region": "north"}))
+
+    assert state.membership() == membership
+    state.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.parametrize("is_link", [False, True])
+def test_what_another_user_has_made_in_a_shared_place_is_not_used(tmp_path: Path, is_link: bool) -> None:
+    shared, theirs = tmp_path / "tmp", tmp_path / "tmp" / "swarmlet"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    theirs.symlink_to(tmp_path) if is_link else theirs.mkdir()
+    os.lchown(theirs, 12345, 12345)
+
+    with pytest.raises(FailedPrecondition, match="belongs to user 12345"):
+        StateDir(theirs / "state")
+    with pytest.raises(FailedPrecondition, match="belongs to user 12345"):
+        open_socket(theirs / "s.sock", group="", flag="--socket")
+
+    assert not (theirs / "state").exists()
+    StateDir(shared / "mine").close()

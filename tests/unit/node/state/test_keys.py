@@ -1,0 +1,416 @@
+"""The keys of a manager's files: who can open them, also after a crash at any moment."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.ca import unlockkey
+from swarmlet.ca.identity import Identity, is_sealed, new_key_and_csr
+from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
+from swarmlet.ca.root import RootCA
+from swarmlet.ca.unlockkey import InvalidUnlockKey
+from swarmlet.node.state.directory import StateDir
+from swarmlet.node.state.keys import Locked, ManagerKeys, is_locked
+from swarmlet.node.state.keystore import Vault
+from tests.unit.node.statedirs import NOW
+
+FIRST, SECOND = (unlockkey.generate(random.Random(seed)) for seed in (1, 2))
+ROOT = RootCA.create(NOW)
+
+
+def an_identity(role: pb.NodeRole.ValueType = pb.NODE_ROLE_MANAGER) -> Identity:
+    key, csr = new_key_and_csr()
+    pem = ROOT.sign(csr, node_id="one", role=role, cluster_id="cluster", now=NOW)
+    return Identity.from_pem(certificate_pem=pem, key_pem=key, root_pem=ROOT.certificate_pem)
+
+
+MANAGER, WORKER = an_identity(), an_identity(pb.NODE_ROLE_WORKER)
+
+
+@contextmanager
+def a_state(path: Path) -> Iterator[StateDir]:
+    state = StateDir(path)
+    try:
+        yield state
+    finally:
+        state.close()
+
+
+@pytest.fixture
+def state(tmp_path: Path) -> Iterator[StateDir]:
+    with a_state(tmp_path / "state") as state:
+        yield state
+
+
+def a_manager(state: StateDir, unlock_key: bytes = b"", version: int = 0) -> Vault:
+    vault = Vault.create(state, MANAGER, pb.ManagerLock(unlock_key=unlock_key, cluster_version=version))
+    vault.save(MANAGER)
+    state.raft.mkdir()
+    return vault
+
+
+def needs_unlock_key(state: StateDir) -> bool:
+    return is_sealed(state.certificates) and is_locked(state.keys)
+
+
+def everything_in(directory: Path) -> bytes:
+    return b"\n".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
+
+
+def the_key_of(identity: Identity) -> bytes:
+    """What of the key would be in a file that has it in the clear."""
+    return identity.key_pem.splitlines()[1]
+
+
+# ---- locked and unlocked
+
+
+def test_without_autolock_the_keys_open_by_themselves(state: StateDir) -> None:
+    a_manager(state)
+
+    vault, identity = Vault.open(state, "one")
+
+    assert identity == MANAGER
+    assert not vault.keys.locks
+    assert not needs_unlock_key(state)
+
+
+def test_the_private_key_of_a_manager_is_on_disk_sealed_alone(state: StateDir) -> None:
+    a_manager(state)
+
+    assert the_key_of(MANAGER) not in everything_in(state.path)
+
+
+def test_locked_keys_open_with_the_unlock_key_and_with_no_other(state: StateDir) -> None:
+    a_manager(state, FIRST)
+
+    assert needs_unlock_key(state)
+    with pytest.raises(Locked, match="Please use"):
+        Vault.open(state, "one")
+    with pytest.raises(InvalidUnlockKey):
+        Vault.open(state, "one", SECOND)
+    vault, identity = Vault.open(state, "one", FIRST)
+    assert identity == MANAGER
+    assert vault.keys.locks
+
+
+def test_nothing_on_disk_tells_the_keys_of_a_locked_manager(state: StateDir) -> None:
+    vault = a_manager(state, FIRST)
+    secret = vault.keys.ring.current.key
+
+    content = everything_in(state.path)
+
+    for form in (FIRST, secret):
+        assert form not in content
+        assert form.hex().encode() not in content
+    assert unlockkey.to_text(FIRST).encode() not in content
+
+
+def test_the_file_of_the_keys_is_for_its_owner_alone(state: StateDir) -> None:
+    a_manager(state).keys.follow(FIRST, 5)
+
+    assert state.keys.stat().st_mode & 0o777 == 0o600
+
+
+def test_keys_of_another_manager_are_not_taken(state: StateDir) -> None:
+    a_manager(state, FIRST)
+
+    with pytest.raises(InvalidUnlockKey):
+        ManagerKeys.load(state.keys, "two", unlock_key=FIRST)
+
+
+@pytest.mark.parametrize("unlock_key", [b"", FIRST], ids=["clear", "sealed"])
+def test_damage_is_told_from_a_wrong_key(state: StateDir, unlock_key: bytes) -> None:
+    a_manager(state, unlock_key)
+    whole = state.keys.read_bytes()
+
+    for position in range(0, len(whole), 7):
+        damaged = bytearray(whole)
+        damaged[position] ^= 0x04
+        state.keys.write_bytes(damaged)
+        with pytest.raises(FailedPrecondition, match="is damaged"):
+            Vault.open(state, "one", unlock_key)
+
+
+def test_missing_keys_are_said(state: StateDir) -> None:
+    a_manager(state)
+    state.keys.unlink()
+
+    with pytest.raises(FailedPrecondition, match="is missing"):
+        Vault.open(state, "one")
+
+
+def test_no_error_and_no_repr_shows_a_key(state: StateDir) -> None:
+    vault = a_manager(state, FIRST)
+    shown = [repr(vault), repr(vault.keys), repr(vault.keys.ring), repr(vault.keys.ring.current)]
+    for unlock_key in (b"", SECOND):
+        with pytest.raises(FailedPrecondition) as caught:
+            try:
+                Vault.open(state, "one", unlock_key)
+            except InvalidUnlockKey as error:
+                raise FailedPrecondition(repr(error)) from None
+        shown.append(repr(caught.value))
+
+    text = " ".join(shown)
+
+    for key in (FIRST, SECOND, vault.keys.ring.current.key):
+        assert key.hex() not in text
+        assert repr(key) not in text
+        assert unlockkey.to_text(key) not in text
+
+
+# ---- following the cluster
+
+
+def test_another_unlock_key_brings_another_key_of_the_files(state: StateDir) -> None:
+    vault = a_manager(state, FIRST)
+    before = vault.keys.ring.current
+
+    vault.keys.follow(SECOND, 7)
+
+    assert vault.keys.ring.current != before
+    assert vault.keys.ring.older == (before,)
+    with pytest.raises(InvalidUnlockKey):
+        Vault.open(state, "one", FIRST)
+    reopened, _ = Vault.open(state, "one", SECOND)
+    assert reopened.keys.ring.older == (before,)
+
+
+def test_a_cluster_of_before_has_no_say(state: StateDir) -> None:
+    keys = a_manager(state, FIRST, version=7).keys
+
+    assert keys.is_followed(b"", 6)
+    assert keys.is_followed(SECOND, 7)
+    assert keys.is_followed(FIRST, 9)
+    assert not keys.is_followed(SECOND, 8)
+    assert not keys.is_followed(b"", 8)
+
+
+def test_what_was_followed_is_remembered(state: StateDir) -> None:
+    a_manager(state, FIRST).keys.follow(SECOND, 7)
+
+    reopened, _ = Vault.open(state, "one", SECOND)
+
+    assert reopened.keys.is_followed(FIRST, 7)
+    assert not reopened.keys.is_followed(FIRST, 8)
+
+
+def test_a_full_disk_leaves_the_keys_as_they_were(state: StateDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    vault = a_manager(state, FIRST)
+    current = vault.keys.ring.current
+
+    def fail(*_: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(OSError, match="No space"):
+        vault.keys.follow(SECOND, 7)
+    monkeypatch.undo()
+
+    assert vault.keys.ring.current == current
+    assert not vault.keys.is_followed(SECOND, 7)
+    Vault.open(state, "one", FIRST)
+
+
+# ---- becoming a manager, and a worker
+
+
+def test_a_promoted_worker_locks_itself_as_the_others_do(state: StateDir) -> None:
+    vault = Vault.create(state, WORKER)
+    vault.save(WORKER)
+    assert Vault.open(state, "one")[1] == WORKER
+
+    vault.save(MANAGER, pb.ManagerLock(unlock_key=FIRST, cluster_version=9))
+
+    assert needs_unlock_key(state)
+    assert Vault.open(state, "one", FIRST)[1] == MANAGER
+
+
+@pytest.mark.parametrize("certificate_first", [True, False])
+def test_a_demoted_manager_has_no_keys(state: StateDir, certificate_first: bool) -> None:
+    vault = a_manager(state, FIRST)
+
+    steps: list[Callable[[], None]] = [
+        lambda: vault.save(WORKER),
+        lambda: vault.end_manager(keep_aside=False),
+    ]
+    for step in steps if certificate_first else reversed(steps):
+        step()
+
+    assert not state.keys.exists()
+    assert Vault.open(state, "one")[1] == WORKER
+
+
+def test_a_group_that_is_kept_aside_keeps_its_keys(state: StateDir) -> None:
+    vault = a_manager(state, FIRST)
+    key = vault.keys.ring.current
+
+    vault.end_manager(keep_aside=True)
+    vault.save(WORKER)
+
+    kept = ManagerKeys.load(state.path / "raft.before" / "keys", "one", unlock_key=FIRST)
+    assert kept.ring.current == key
+
+
+def test_leaving_the_swarm_leaves_no_keys(state: StateDir) -> None:
+    a_manager(state, FIRST)
+    state.keys.with_name("keys.tmp").write_bytes(b"left by a crash")
+
+    state.forget_swarm()
+
+    assert [path.name for path in state.path.iterdir()] == ["lock"]
+
+
+# ---- crashes
+
+
+class Crash(BaseException):
+    """The power is gone: nothing that runs on errors runs."""
+
+
+@contextmanager
+def crashing_at(number: int) -> Iterator[list[int]]:
+    """The process ends before its `number`th step that touches the disk; gives how many there were."""
+    steps = [0]
+
+    def guarded(call: Callable[..., Any]) -> Callable[..., Any]:
+        def step(*args: Any, **named: Any) -> Any:
+            if steps[0] == number:
+                raise Crash
+            steps[0] += 1
+            return call(*args, **named)
+
+        return step
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("open", "fsync", "rename", "replace", "unlink", "rmdir", "mkdir"):
+            patch.setattr(os, name, guarded(getattr(os, name)))
+        yield steps
+
+
+def sealed_file(state: StateDir) -> Path:
+    return state.raft / "sealed"
+
+
+def reseal(state: StateDir, vault: Vault) -> None:
+    """What raft does with its files, and the vault with its own, after the keys have changed."""
+    path = sealed_file(state)
+    content = vault.keys.ring.open(path.read_bytes(), b"")
+    aside = path.with_suffix(".tmp")
+    aside.write_bytes(vault.keys.ring.seal(content, b""))
+    aside.replace(path)
+    vault.reseal_identity()
+    vault.keys.forget_older()
+
+
+def opened_with(state: StateDir, *unlock_keys: bytes) -> Vault:
+    """The vault, by the one of the unlock keys that opens it."""
+    for unlock_key in unlock_keys:
+        try:
+            vault, identity = Vault.open(state, "one", unlock_key)
+        except (Locked, InvalidUnlockKey):
+            continue
+        assert identity == MANAGER
+        return vault
+    raise AssertionError("none of the keys opens the vault")
+
+
+@settings(max_examples=40, deadline=None)
+@given(
+    crash=st.integers(0, 40),
+    before=st.sampled_from([b"", FIRST]),
+    after=st.sampled_from([b"", SECOND]),
+    again=st.integers(0, 40),
+)
+def test_a_crash_at_any_moment_of_a_change_leaves_what_the_old_or_the_new_key_opens(
+    tmp_path_factory: pytest.TempPathFactory, crash: int, before: bytes, after: bytes, again: int
+) -> None:
+    path = tmp_path_factory.mktemp("crash")
+    with a_state(path) as state:
+        vault = a_manager(state, before)
+        sealed_file(state).write_bytes(vault.keys.ring.seal(b"journal", b""))
+
+        # Twice: the second time from what the first crash left.
+        for moment in (crash, again):
+            with crashing_at(moment):
+                try:
+                    vault.keys.follow(after, 7)
+                    reseal(state, vault)
+                except Crash:
+                    pass
+            vault = opened_with(state, before, after)
+            assert vault.keys.ring.open(sealed_file(state).read_bytes(), b"") == b"journal"
+
+        vault.keys.follow(after, 9)
+        reseal(state, vault)
+        assert vault.keys.ring.older == ()
+        assert opened_with(state, after).keys.ring.older == ()
+    shutil.rmtree(path)
+
+
+def test_a_crash_at_any_moment_of_a_promotion_leaves_a_worker_or_a_manager(tmp_path: Path) -> None:
+    lock = pb.ManagerLock(unlock_key=FIRST, cluster_version=9)
+    crashed = 0
+    for moment in range(60):
+        with a_state(tmp_path / str(moment)) as state:
+            vault = Vault.create(state, WORKER)
+            vault.save(WORKER)
+            with crashing_at(moment):
+                try:
+                    vault.save(MANAGER, lock)
+                except Crash:
+                    crashed += 1
+
+            if needs_unlock_key(state):
+                assert Vault.open(state, "one", FIRST)[1] == MANAGER
+            else:
+                assert Vault.open(state, "one")[1] == WORKER
+                assert not state.keys.exists()
+    assert 5 < crashed < 60
+
+
+def test_a_crash_at_any_moment_of_a_demotion_leaves_a_worker_or_a_manager(tmp_path: Path) -> None:
+    crashed = 0
+    for moment in range(60):
+        with a_state(tmp_path / str(moment)) as state:
+            vault = a_manager(state, FIRST)
+            with crashing_at(moment):
+                try:
+                    vault.end_manager(keep_aside=True)
+                    vault.save(WORKER)
+                except Crash:
+                    crashed += 1
+
+            if needs_unlock_key(state):
+                assert Vault.open(state, "one", FIRST)[1] == MANAGER
+            else:
+                assert Vault.open(state, "one")[1] == WORKER
+                assert not state.keys.exists()
+    assert 5 < crashed < 60
+
+
+def test_a_ring_opens_what_its_former_keys_sealed_until_they_are_forgotten() -> None:
+    first, second = SealingKey.generate(), SealingKey.generate()
+    ring = KeyRing(first)
+    sealed = ring.seal(b"data", b"here")
+
+    ring.renew(second)
+
+    assert ring.open(sealed, b"here") == b"data"
+    with pytest.raises(SealBroken):
+        ring.open(sealed, b"elsewhere")
+    ring.forget_older()
+    with pytest.raises(SealBroken):
+        ring.open(sealed, b"here")

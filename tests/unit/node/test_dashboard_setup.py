@@ -1,0 +1,103 @@
+"""The certificate and the names that the dashboard is served with."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.ca.root import RootCA
+from swarmlet.node import dashboard_setup as pages
+from swarmlet.node.config import DaemonConfig
+from tests.builders import a_cluster, make_store
+
+ROOT = RootCA.create(datetime.now(UTC))
+
+
+@dataclass
+class Owner:
+    swarm: Any = None
+    hostname: str = "one"
+
+    def info(self) -> pb.SwarmInfoResponse:
+        asyncio.get_running_loop()  # The daemon's needs it too.
+        return pb.SwarmInfoResponse(node_addr="192.0.2.7")
+
+
+def a_manager() -> Any:
+    cluster = a_cluster()
+    cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem = (
+        ROOT.certificate_pem,
+        ROOT.private_key_pem,
+    )
+    return SimpleNamespace(manager=SimpleNamespace(store=make_store(cluster)))
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> DaemonConfig:
+    return DaemonConfig(
+        state_dir=tmp_path, socket=tmp_path / "socket", dashboard_names=("swarm.example.com",)
+    )
+
+
+def names_in(chain_pem: bytes, directory: Path) -> set[str]:
+    file = directory / "shown.pem"
+    file.write_bytes(chain_pem)
+    found: Any = ssl._ssl._test_decode_cert(str(file))  # type: ignore[attr-defined]
+    return {name for _, name in found["subjectAltName"]}
+
+
+async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
+    owner = Owner()
+    current = pages._certificates(config, owner, config.dashboard_names)
+    assert (await current()).is_provisional
+    assert await current() is await current()
+
+    owner.swarm = a_manager()
+    found = await current()
+
+    assert not found.is_provisional
+    assert found.chain_pem.endswith(ROOT.certificate_pem)
+    assert {"one", "localhost", "192.0.2.7", "swarm.example.com"} <= names_in(found.chain_pem, tmp_path)
+    assert await current() is found
+
+
+async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tmp_path: Path) -> None:
+    certificate, key = ROOT.sign_pages(["pages.example.com"], datetime.now(UTC))
+    file = tmp_path / "own.pem"
+    file.write_bytes(certificate + key)
+    config = replace(config, dashboard_cert=file)
+
+    dashboard = pages.make_dashboard(config, Owner())
+
+    assert dashboard._names == ("one", "swarm.example.com", "pages.example.com")
+    assert (await pages._certificates(config, Owner(), ())()).chain_pem == certificate + key
+
+
+def test_a_file_that_is_missing_or_no_certificate_keeps_the_daemon_from_starting(
+    config: DaemonConfig, tmp_path: Path
+) -> None:
+    (tmp_path / "text").write_text("hello")
+    for name, said in (("none", "cannot read"), ("text", "has no certificate with a server's names")):
+        with pytest.raises(FailedPrecondition, match=said):
+            pages.make_dashboard(replace(config, dashboard_cert=tmp_path / name), Owner())
+
+
+def test_a_name_that_no_browser_sends_is_refused(config: DaemonConfig) -> None:
+    with pytest.raises(InvalidArgument, match="as browsers send it: xn--bcher-kva"):
+        pages.make_dashboard(replace(config, dashboard_names=("bücher.example",)), Owner())
+
+
+def test_managers_have_a_key_in_common_and_other_nodes_have_none(config: DaemonConfig) -> None:
+    one, two = (pages.make_dashboard(config, Owner(a_manager())) for _ in range(2))
+
+    assert one._shared_key() == two._shared_key() != b""
+    assert pages.make_dashboard(config, Owner())._shared_key() == b""

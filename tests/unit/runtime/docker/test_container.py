@@ -1,0 +1,19 @@
+from __future__ import annotations
+
+from swarmlet.runtime.docker.containers import Container
+
+
+def _inspected(started_at: str) -> dict[str, object]:
+    return {"State": {"Status": "running", "Running": True, "Pid": 7, "StartedAt": started_at, "ExitCode": 0}}
+
+
+def test_a_container_that_was_restarted_unseen_has_ended() -> None:
+    container = Container("c1")
+    container.saw(_inspected("2026-01-01T00:00:00Z"))
+    container.saw(_inspected("2026-01-01T00:00:00Z"))
+    assert container.is_running
+
+    container.saw(_inspected("2026-01-01T00:00:09Z"))
+
+    assert container.ended.is_set()
+    assert container.exit_code == 137

@@ -1,0 +1,90 @@
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.process.health import HealthCheck, keep_checking
+
+FAST = HealthCheck(command=("probe",), interval_seconds=0.001, retries=3)
+
+
+def answers(*results: bool) -> tuple[list[float], Callable[[float], Awaitable[bool]]]:
+    """A probe that gives these results, then hangs; and the timeouts it was called with."""
+    timeouts: list[float] = []
+
+    async def probe(timeout_seconds: float) -> bool:
+        timeouts.append(timeout_seconds)
+        if len(timeouts) > len(results):
+            await asyncio.Event().wait()
+        return results[len(timeouts) - 1]
+
+    return timeouts, probe
+
+
+def test_dockers_defaults_are_filled_in() -> None:
+    check = HealthCheck.from_spec(pb.HealthConfig(test=["CMD", "true"]))
+
+    assert check == HealthCheck(("true",), 30.0, 30.0, 0.0, 5.0, 3)
+
+
+def test_shell_form_runs_in_a_shell() -> None:
+    check = HealthCheck.from_spec(pb.HealthConfig(test=["CMD-SHELL", "a || b"], interval_ns=10**9))
+
+    assert check is not None
+    assert check.command == ("/bin/sh", "-c", "a || b")
+    assert check.interval_seconds == 1.0
+
+
+@pytest.mark.parametrize("test", [[], ["NONE"]])
+def test_no_check_when_there_is_none_or_it_is_disabled(test: list[str]) -> None:
+    assert HealthCheck.from_spec(pb.HealthConfig(test=test)) is None
+
+
+@pytest.mark.parametrize("test", [["RUN", "x"], ["CMD"]])
+def test_malformed_check_is_refused(test: list[str]) -> None:
+    with pytest.raises(TaskRejected, match="health check"):
+        HealthCheck.from_spec(pb.HealthConfig(test=test))
+
+
+async def test_first_success_makes_healthy() -> None:
+    timeouts, probe = answers(False, True)
+    life = Life(health="starting")
+    running = asyncio.create_task(keep_checking(FAST, probe, life))
+
+    await life.health_known.wait()
+
+    assert life.health == "healthy"
+
+    assert timeouts[0] == 30.0
+    running.cancel()
+
+
+async def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
+    timeouts, probe = answers(True, False, False, True, False, False, False)
+    life = Life(health="starting")
+
+    await keep_checking(FAST, probe, life)
+
+    assert life.health == "unhealthy"
+    assert life.unhealthy.is_set()
+    assert len(timeouts) == 7
+
+
+async def test_failures_in_the_start_period_do_not_count() -> None:
+    check = HealthCheck(
+        ("probe",), interval_seconds=0.001, start_interval_seconds=0.001, start_period_seconds=60, retries=1
+    )
+    _, probe = answers(False, False, False, True, False)
+    life = Life(health="starting")
+    running = asyncio.create_task(keep_checking(check, probe, life))
+
+    await life.health_known.wait()
+    assert life.health == "healthy"
+
+    await running
+    assert life.health == "unhealthy"

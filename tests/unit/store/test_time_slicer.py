@@ -1,0 +1,93 @@
+"""Long computations leave the event loop to others in between."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from swarmlet.store.time_slicer import SHARED_SECONDS, Pacer
+
+
+async def test_whoever_asked_first_is_first_and_others_run_in_between(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+    done: list[int] = []
+
+    def piece(number: int) -> int:
+        nonlocal now
+        now += 0.6 * SHARED_SECONDS
+        done.append(number)
+        return number
+
+    pacer = Pacer()
+    asked = asyncio.gather(*(pacer.run(partial(piece, number)) for number in range(6)))
+    done_by_turn = []
+    while not asked.done():
+        done_by_turn.append(len(done))
+        await asyncio.sleep(0)
+
+    assert await asked == done == list(range(6))
+    assert sorted(set(done_by_turn)) == [0, 2, 4, 6]
+
+
+async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+    done = 0
+
+    def piece() -> None:
+        nonlocal now, done
+        now += SHARED_SECONDS
+        done += 1
+
+    def ask_for_more() -> None:
+        for _ in range(4):
+            pacer.soon(piece)
+
+    pacer = Pacer()
+    pacer.soon(ask_for_more)
+    done_by_turn = []
+    while done < 4:
+        await asyncio.sleep(0)
+        done_by_turn.append(done)
+
+    assert done_by_turn == [1, 2, 3, 4]
+
+
+async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
+    pacer = Pacer()
+
+    def fail() -> int:
+        raise ValueError("of this piece")
+
+    results = await asyncio.gather(pacer.run(fail), pacer.run(lambda: 2), return_exceptions=True)
+
+    assert [str(result) for result in results] == ["of this piece", "2"]
+
+
+async def test_a_piece_that_fails_holds_up_no_other() -> None:
+    pacer = Pacer()
+
+    def fail() -> None:
+        raise ValueError("a defect")
+
+    pacer.soon(fail)
+    async with asyncio.timeout(10):
+        assert await pacer.run(lambda: 2) == 2
+
+
+async def test_nothing_is_computed_for_who_has_gone() -> None:
+    pacer = Pacer()
+    done: list[int] = []
+    gone, there = (asyncio.create_task(pacer.run(partial(done.append, i))) for i in range(2))
+    await asyncio.sleep(0)
+    gone.cancel()
+    await there
+
+    assert done == [1]

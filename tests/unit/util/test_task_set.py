@@ -1,0 +1,82 @@
+"""Background work ends with its owner, and work that must not be left halfway before its caller goes on."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from swarmlet.util.task_set import Background, cancel, first_of, to_the_end
+
+PATIENCE_SECONDS = 30.0
+
+
+async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
+    begun, go_on, done = threading.Event(), threading.Event(), threading.Event()
+
+    def work() -> None:
+        begun.set()
+        go_on.wait(PATIENCE_SECONDS)
+        done.set()
+
+    working = asyncio.create_task(to_the_end(asyncio.to_thread(work)))
+    await asyncio.to_thread(begun.wait, PATIENCE_SECONDS)
+    for _ in range(2):
+        working.cancel()
+        ended, _ = await asyncio.wait({working}, timeout=0.05)
+        assert not ended
+    go_on.set()
+
+    with pytest.raises(asyncio.CancelledError):
+        await working
+    assert done.is_set()
+
+
+async def test_the_result_and_the_error_are_those_of_the_work() -> None:
+    def fails() -> None:
+        raise OSError(28, "disk full")
+
+    assert await to_the_end(asyncio.to_thread(lambda: 7)) == 7
+    with pytest.raises(OSError, match="disk full"):
+        await to_the_end(asyncio.to_thread(fails))
+
+
+async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:
+    ended: list[str] = []
+
+    async def work(name: str) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            ended.append(name)
+            raise ValueError(name)
+
+    background = Background()
+    background.begin(work("a"))
+    single = asyncio.create_task(work("b"))
+    await asyncio.sleep(0)
+    await background.cancel()
+    await cancel(single, None)
+
+    assert ended == ["a", "b"]
+    assert not background.tasks
+
+
+async def test_the_first_to_end_ends_the_others() -> None:
+    cancelled = asyncio.Event()
+
+    async def wait_for_ever() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    async def fail() -> None:
+        raise OSError(28, "disk full")
+
+    (ended,) = await first_of(wait_for_ever(), fail())
+
+    assert isinstance(ended.exception(), OSError)
+    assert cancelled.is_set()

@@ -1,0 +1,44 @@
+"""Text files in the encodings and with the line ends that people's editors give them."""
+
+from __future__ import annotations
+
+import codecs
+
+import pytest
+
+from swarmlet.util.textfile import decode
+
+TEXT = "name: café\nport: 80\n"
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        TEXT.encode(),
+        TEXT.encode("utf-8-sig"),
+        TEXT.encode("utf-16"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-16-le"),
+        TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-32"),
+        TEXT.replace("\n", "\r\n").encode(),
+        TEXT.replace("\n", "\r").encode(),
+        TEXT.replace("\n", "\r\n").encode("utf-16"),
+    ],
+)
+def test_the_text_is_the_same_however_it_was_saved(data: bytes) -> None:
+    assert decode(data, "a.yml") == TEXT
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"a\r\nb\rcaf\xe9\n", "a.yml:3: invalid UTF-8: save the file as UTF-8"),
+        (codecs.BOM_UTF16_LE + b"a", "a.yml:1: invalid UTF-16: save the file as UTF-8"),
+    ],
+)
+def test_what_cannot_be_read_is_said_with_its_line(data: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match="invalid") as raised:
+        decode(data, "a.yml")
+
+    assert str(raised.value) == message

@@ -1,0 +1,303 @@
+"""What of Docker's swarm commands there is here: docs/parity.md, computed from the commands themselves.
+
+`python -m tools.parity` writes the document. Only what Docker has, and why something is
+refused, is said here; whether a flag exists is asked of the command line, and which keys
+of `deploy` count is asked of `stack config`.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+import click
+from click.testing import CliRunner
+
+from swarmlet.cli.root import cli
+
+ROOT = Path(__file__).parents[1]
+DOCUMENT = ROOT / "docs" / "parity.md"
+
+# Of the client of Docker 28.
+FLAGS = {
+    "service create": """
+        cap-add cap-drop config constraint container-label credential-spec detach dns dns-option
+        dns-search endpoint-mode entrypoint env env-file generic-resource group health-cmd
+        health-interval health-retries health-start-interval health-start-period health-timeout host
+        hostname init isolation label limit-cpu limit-memory limit-pids log-driver log-opt
+        max-concurrent mode mount name network no-healthcheck no-resolve-image oom-score-adj
+        placement-pref publish quiet read-only replicas replicas-max-per-node reserve-cpu
+        reserve-memory restart-condition restart-delay restart-max-attempts restart-window
+        rollback-delay rollback-failure-action rollback-max-failure-ratio rollback-monitor
+        rollback-order rollback-parallelism secret stop-grace-period stop-signal sysctl tty ulimit
+        update-delay update-failure-action update-max-failure-ratio update-monitor update-order
+        update-parallelism user with-registry-auth workdir
+    """,
+    "service inspect": "format pretty",
+    "service logs": """
+        details follow no-resolve no-task-ids no-trunc raw since tail timestamps
+    """,
+    "service ls": "filter format quiet",
+    "service ps": "filter format no-resolve no-trunc quiet",
+    "service rm": "",
+    "service rollback": "detach quiet",
+    "service scale": "detach",
+    "service update": """
+        args cap-add cap-drop config-add config-rm constraint-add constraint-rm container-label-add
+        container-label-rm credential-spec detach dns-add dns-option-add dns-option-rm dns-rm
+        dns-search-add dns-search-rm endpoint-mode entrypoint env-add env-rm force
+        generic-resource-add generic-resource-rm group-add group-rm health-cmd health-interval
+        health-retries health-start-interval health-start-period health-timeout host-add host-rm
+        hostname image init isolation label-add label-rm limit-cpu limit-memory limit-pids
+        log-driver log-opt max-concurrent mount-add mount-rm network-add network-rm no-healthcheck
+        no-resolve-image oom-score-adj placement-pref-add placement-pref-rm publish-add publish-rm
+        quiet read-only replicas replicas-max-per-node reserve-cpu reserve-memory restart-condition
+        restart-delay restart-max-attempts restart-window rollback rollback-delay
+        rollback-failure-action rollback-max-failure-ratio rollback-monitor rollback-order
+        rollback-parallelism secret-add secret-rm stop-grace-period stop-signal sysctl-add sysctl-rm
+        tty ulimit-add ulimit-rm update-delay update-failure-action update-max-failure-ratio
+        update-monitor update-order update-parallelism user with-registry-auth workdir
+    """,
+    "node demote": "",
+    "node inspect": "format pretty",
+    "node ls": "filter format quiet",
+    "node promote": "",
+    "node ps": "filter format no-resolve no-trunc quiet",
+    "node rm": "force",
+    "node update": "availability label-add label-rm role",
+    "secret create": "driver label template-driver",
+    "secret inspect": "format pretty",
+    "secret ls": "filter format quiet",
+    "secret rm": "",
+    "config create": "label template-driver",
+    "config inspect": "format pretty",
+    "config ls": "filter format quiet",
+    "config rm": "",
+    "network connect": "alias driver-opt gw-priority ip ip6 link link-local-ip",
+    "network create": """
+        attachable aux-address config-from config-only driver gateway ingress internal ip-range
+        ipam-driver ipam-opt ipv4 ipv6 label opt scope subnet
+    """,
+    "network disconnect": "force",
+    "network inspect": "format verbose",
+    "network ls": "filter format no-trunc quiet",
+    "network prune": "filter force",
+    "network rm": "force",
+    "stack config": "compose-file skip-interpolation",
+    "stack deploy": "compose-file detach prune quiet resolve-image with-registry-auth",
+    "stack ls": "format",
+    "stack ps": "filter format no-resolve no-trunc quiet",
+    "stack rm": "detach",
+    "stack services": "filter format quiet",
+}
+_WINDOWS = "which is for Windows containers"
+_ONE_ENGINE = "which is for networks of a single engine"
+REFUSED = {
+    ("service create", "credential-spec"): _WINDOWS,
+    ("service update", "credential-spec"): _WINDOWS,
+    ("secret create", "driver"): "which is for secrets in a plugin; here the managers store them",
+    ("network create", "config-from"): _ONE_ENGINE,
+    ("network create", "config-only"): _ONE_ENGINE,
+}
+REFUSED_COMMANDS = {
+    "network connect": "use `docker network connect` on the container's node",
+    "network disconnect": "use `docker network disconnect` on the container's node",
+}
+BETTER = {
+    ("service update", "health-start-interval"): "Docker's client accepts it without effect",
+    ("service update", "max-concurrent"): "Docker's client accepts it without effect",
+}
+
+_ROLLOUT = {
+    "parallelism": 2,
+    "delay": "1s",
+    "failure_action": "pause",
+    "monitor": "1s",
+    "max_failure_ratio": 0.5,
+    "order": "start-first",
+}
+# Every key that Docker's client has a use for under `deploy`.
+DEPLOY = {
+    "mode": "replicated",
+    "replicas": 2,
+    "endpoint_mode": "vip",
+    "labels": {"a": "b"},
+    "placement": {
+        "constraints": ["node.role==worker"],
+        "preferences": [{"spread": "node.labels.zone"}],
+        "max_replicas_per_node": 1,
+    },
+    "resources": {
+        "limits": {"cpus": "1", "memory": "64M", "pids": 5},
+        "reservations": {
+            "cpus": "1",
+            "memory": "64M",
+            "generic_resources": [{"discrete_resource_spec": {"kind": "gpu", "value": 1}}],
+        },
+    },
+    "restart_policy": {"condition": "any", "delay": "5s", "max_attempts": 3, "window": "1m"},
+    "update_config": _ROLLOUT,
+    "rollback_config": _ROLLOUT,
+}
+# JSON is YAML.
+PROJECT = json.dumps({"services": {"web": {"image": "web", "deploy": DEPLOY}}})
+
+
+def options_here(path: str) -> list[click.Option] | None:
+    """Those of a command; None where there is no such command."""
+    command: click.Command | None = cli
+    for word in path.split():
+        assert isinstance(command, click.Group)
+        command = command.get_command(click.Context(command), word)
+        if command is None:
+            return None
+    assert command is not None
+    return [param for param in command.params if isinstance(param, click.Option)]
+
+
+def flags_here(path: str) -> set[str]:
+    """The long ones, without their dashes."""
+    return {name[2:] for option in options_here(path) or () for name in option.opts if name.startswith("--")}
+
+
+def taken(path: str) -> set[str]:
+    """Those of Docker that do something here."""
+    return {flag for flag in FLAGS[path].split() if (path, flag) not in REFUSED} & flags_here(path)
+
+
+def deploy_keys(value: object, path: str = "") -> Iterator[str]:
+    """Of a `deploy` section, with those above them: `resources.limits.cpus`."""
+    if path in ("labels", "resources.reservations.generic_resources", "placement.preferences"):
+        yield path
+    elif isinstance(value, dict):
+        for key, inner in value.items():
+            yield from deploy_keys(inner, f"{path}.{key}" if path else key)
+    else:
+        yield path
+
+
+def deploy_keys_here() -> set[str]:
+    """Those that `stack config` gives back."""
+    if options_here("stack config") is None:
+        return set()
+    import yaml
+
+    shown = CliRunner().invoke(cli, ["stack", "config", "-c", "-"], input=PROJECT)
+    assert shown.exit_code == 0, shown.output
+    return set(deploy_keys(yaml.safe_load(shown.stdout)["services"]["web"].get("deploy", {})))
+
+
+def document() -> str:
+    parts = [_HEAD]
+    noun = ""
+    for path, flags in FLAGS.items():
+        if path.split()[0] != noun:
+            noun = path.split()[0]
+            parts.append(f"## {noun}\n")
+        parts.append("\n".join([f"**`{path}`**", "", *_command(path, flags.split())]) + "\n")
+    wanted, here = set(deploy_keys(DEPLOY)), deploy_keys_here()
+    keys = [*_line("as in Docker", wanted & here), *_line("not yet", wanted - here)]
+    parts.append("\n".join(["## `deploy` in Compose files\n", *keys]) + "\n")
+    return "\n".join(parts)
+
+
+_HEAD = """# Docker's commands, flag by flag
+
+Every swarm command and flag of Docker 28, and what Swarmlet does with it. `python -m tools.parity` generates
+this page from the commands themselves. Tests keep it current, and compare the specs that both command lines
+create.
+"""
+
+
+def _command(path: str, dockers: list[str]) -> Iterator[str]:
+    if path in REFUSED_COMMANDS:
+        yield f"- refused: {REFUSED_COMMANDS[path]}"
+        return
+    if options_here(path) is None:
+        yield "- not yet"
+        return
+    here = flags_here(path)
+    refused = [flag for flag in dockers if (path, flag) in REFUSED]
+    better = [flag for flag in dockers if (path, flag) in BETTER and flag in here]
+    same = taken(path) - {*better}
+    yield from _line("as in Docker", same, dashes="--") or ["- as in Docker, without flags"]
+    for flag in better:
+        yield f"- works here: `--{flag}`; {BETTER[path, flag]}"
+    for flag in refused:
+        yield f"- refused: `--{flag}`, {REFUSED[path, flag]}"
+    yield from _line("not yet", {flag for flag in dockers if flag not in here}, dashes="--")
+    yield from _line("only here", here - set(dockers), dashes="--")
+
+
+def _line(what: str, names: Iterable[str], dashes: str = "") -> list[str]:
+    listed = ", ".join(f"`{dashes}{name}`" for name in sorted(names))
+    return [f"- {what}: {listed}"] if listed else []
+
+
+def untested() -> list[str]:
+    """Flags that no test of the command line gives to their command."""
+    given: dict[str, set[str]] = {path: set() for path in FLAGS}
+    for source in (ROOT / "tests" / "unit" / "cli").rglob("*.py"):
+        if source.name == "test_completion.py":  # names flags and gives none
+            continue
+        for words in _calls(ast.parse(source.read_text())):
+            for path in FLAGS:
+                if words.issuperset(path.split()):
+                    given[path] |= words
+    return [
+        f"{path} {option.opts[0]}"
+        for path in FLAGS
+        for option in options_here(path) or ()
+        if given[path].isdisjoint(option.opts)
+    ]
+
+
+def _calls(module: ast.Module) -> Iterator[frozenset[str]]:
+    """The words of every call in a test, with those of the helpers and values that it names."""
+    known: dict[str, frozenset[str]] = {}
+    # Twice, because helpers call those below them.
+    for _ in range(2):
+        known = _with_names(module.body, known)
+    for test in module.body:
+        if isinstance(test, ast.FunctionDef) and test.name.startswith("test_"):
+            here = _with_names(ast.walk(test), known)
+            yield from (_words(node, here) for node in ast.walk(test) if isinstance(node, ast.Call))
+
+
+def _with_names(nodes: Iterable[ast.AST], known: Mapping[str, frozenset[str]]) -> dict[str, frozenset[str]]:
+    """`known`, and the words behind the names that the nodes give a value."""
+    found = dict(known)
+    for node in nodes:
+        match node:
+            case ast.ImportFrom(module=str(module), names=aliases) if module.startswith("tests.unit.cli."):
+                path = ROOT / f"{module.replace('.', '/')}.py"
+                shared = _with_names(ast.parse(path.read_text()).body, {})
+                found.update((each.name, shared[each.name]) for each in aliases if each.name in shared)
+            # Those with decorators are tests and fixtures, which nobody calls.
+            case ast.FunctionDef(name=name, decorator_list=[]):
+                found[name] = _words(node, found)
+            case (
+                ast.Assign(targets=[target], value=value)
+                | ast.For(target=target, iter=value)
+                | ast.Call(func=ast.Attribute(attr="parametrize"), args=[target, value, *_])
+            ):
+                names = _words(target, {}) | {n.id for n in ast.walk(target) if isinstance(n, ast.Name)}
+                found.update(dict.fromkeys(names, _words(value, found)))
+    return found
+
+
+def _words(node: ast.AST, known: Mapping[str, frozenset[str]]) -> frozenset[str]:
+    found: set[str] = set()
+    for each in ast.walk(node):
+        if isinstance(each, ast.Constant) and isinstance(each.value, str):
+            found.update(re.split(r"[\s=]+", each.value))
+        elif isinstance(each, ast.Name):
+            found |= known.get(each.id, frozenset())
+    return frozenset(found)
+
+
+if __name__ == "__main__":
+    DOCUMENT.write_text(document())
