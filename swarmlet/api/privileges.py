@@ -6,10 +6,12 @@ rollbacks and autoscaling.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmlet.api import pb
+
+ALL_CAPABILITIES = "ALL"
 
 PRIVILEGES: Final = ("privileged", "devices", "security-opt")
 
@@ -46,3 +48,10 @@ def asked_privileges(privileges: pb.Privileges) -> list[str]:
         "security-opt": loosened,
     }
     return [word for word in PRIVILEGES if needed[word]]
+
+
+def capabilities(names: Iterable[str]) -> set[str]:
+    """Names as the kernel writes them, CAP_ in front; ALL swallows the rest."""
+    normal = {name.strip().upper() for name in names}
+    normal = {n if n in (ALL_CAPABILITIES, "RESET") or n.startswith("CAP_") else f"CAP_{n}" for n in normal}
+    return {ALL_CAPABILITIES} if ALL_CAPABILITIES in normal else normal

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from swarmlet.api.capabilities import capabilities
+from swarmlet.api.privileges import capabilities
 from swarmlet.compose import IMAGE_LABEL, schema
 from swarmlet.compose.project import Project
 from swarmlet.registry.reference import with_tag

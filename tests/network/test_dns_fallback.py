@@ -64,7 +64,7 @@ def resolve(name: str) -> list[str] | None:
 
 
 def start_deputy(notes: tuple[Path, Path]) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-P", "-m", "swarmlet.node.dns_fallback", *map(str, notes)]
+    command = [sys.executable, "-P", "-m", "swarmlet.node.deputy", *map(str, notes)]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
 
 

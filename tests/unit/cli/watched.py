@@ -7,7 +7,7 @@ import io
 from swarmlet.api import pb
 from swarmlet.cli.output.screen import PlainDisplay
 from swarmlet.cli.wait.convergence import Convergence
-from swarmlet.cli.wait.task_progress import OneService
+from swarmlet.cli.wait.progress import OneService
 from swarmlet.cli.wait.timeout import Patience
 from tests.unit.cli.fakes import SERVICE_ID, seen
 

@@ -94,7 +94,7 @@ _TYPES: Mapping[str, Flag] = {
     "patience": Flag("duration", parse_wait_timeout, DURATION),
     "command": Flag("command", _words),
     "port": Flag("port", _port),
-    "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.port_removal")),
+    "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.update")),
     "mount": Flag("mount", _attachment("parse_mount")),
     "network": Flag("network", _attachment("parse_network")),
     "secret": Flag("secret", _attachment("parse_secret")),

@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence, Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.capabilities import ALL_CAPABILITIES, capabilities
 from swarmlet.api.jobs import is_job, job_of
-from swarmlet.cli.commands.service.port_removal import without
+from swarmlet.api.ports import parse_port
+from swarmlet.api.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.commands.service.spec import (
     CONTAINER,
@@ -30,7 +30,9 @@ from swarmlet.cli.commands.service.spec import (
     set_schedule,
 )
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.output.tasks import host_port
 from swarmlet.cli.requests import set_given
+from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
 _MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout")
 
@@ -272,3 +274,67 @@ def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb
         return f"{port.published_port}:{port.target_port}/{protocol}/{mode}"
 
     _replace(endpoint.ports, sorted(ports.values(), key=in_dockers_order))
+
+
+class Named(NamedTuple):
+    """The ports that one flag names."""
+
+    text: str
+    ports: Sequence[pb.PortConfig]
+    is_mode_said: bool
+
+    def among(self, ports: Sequence[pb.PortConfig], named: pb.PortConfig) -> set[int]:
+        """The positions of the `ports` that match `named`, which is one of this flag's ports."""
+        found = {number for number, port in enumerate(ports) if self._means(named, port)}
+        if found or named.published_port:
+            return found
+        published = pb.PortConfig()
+        published.CopyFrom(named)
+        published.published_port = named.target_port
+        for number, port in enumerate(ports):
+            published.target_port = port.target_port
+            if self._means(published, port):
+                found.add(number)
+        return found
+
+    def _means(self, named: pb.PortConfig, port: pb.PortConfig) -> bool:
+        return (
+            (named.target_port, named.protocol) == (port.target_port, port.protocol)
+            and named.published_port in (0, port.published_port)
+            and named.host_ip in ("", port.host_ip)
+            and (not self.is_mode_said or named.publish_mode == port.publish_mode)
+            and named.source in (pb.PORT_SOURCE_MASQUERADE, port.source)
+        )
+
+
+def parse_named_ports(text: str) -> Named:
+    """Takes the same forms as `parse_port`."""
+    fields = parse_fields(text) if LONG_SYNTAX.search(text) else ()
+    return Named(text, parse_port(text), any(field.lower().startswith("mode=") for field in fields))
+
+
+def without(
+    ports: Sequence[pb.PortConfig], removals: Iterable[Named], assigned: Sequence[pb.PortConfig]
+) -> list[pb.PortConfig]:
+    """The ports that are left after the removals.
+
+    `assigned` has the same ports with the numbers that the cluster chose; empty before it has
+    chosen. Raises CliError for a port that is not published.
+    """
+    shown = assigned if len(assigned) == len(ports) else ports
+    gone: set[int] = set()
+    for removal in removals:
+        for named in removal.ports:
+            meant = removal.among(shown, named)
+            if not meant:
+                raise CliError(f"port {removal.text} is not published; {_told(shown)}")
+            gone |= meant
+    return [port for number, port in enumerate(ports) if number not in gone]
+
+
+def _told(ports: Sequence[pb.PortConfig]) -> str:
+    if not ports:
+        return "the service publishes none"
+    in_host_mode = {False: "", True: " (host)"}
+    texts = [host_port(p) + in_host_mode[p.publish_mode == pb.PUBLISH_MODE_HOST] for p in ports]
+    return f"the service publishes {', '.join(texts)}"
