@@ -17,7 +17,7 @@ import structlog
 
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.link import ManagerLink
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, RootCA
@@ -69,7 +69,7 @@ class Nodes:
         identity = Identity.from_pem(
             certificate_pem=certificate, key_pem=self._key, root_pem=self._root.certificate_pem
         )
-        return LeaderLink(
+        return ManagerClient(
             self._addresses,
             channel=lambda address: channel(address, identity, target=MANAGER_NAME),
             dial=Dialer(lambda: identity, AGENT_PROTOCOL) if self._dials else None,

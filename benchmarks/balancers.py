@@ -30,7 +30,7 @@ from swarmlet.network.virtual_services import Balancer, VirtualService
 
 FULL_SYNC_SECONDS_MAX = 2.0
 CHANGE_SECONDS_MAX = 0.020
-INSIDE_SECONDS_MAX = 1200.0
+INSIDE_TIMEOUT_SECONDS = 1200.0
 
 _INTERFACE = """
 link add eth0 type veth peer eth1
@@ -91,7 +91,7 @@ def command_seconds() -> float:
 
 def measure(balancer: Balancer, count: int, backends: int, turns: int) -> dict[str, list[float]]:
     """Seconds of every turn, in the namespace of the calling thread."""
-    wanted = services(count, backends)
+    desired = services(count, backends)
     found: dict[str, list[float]] = {
         "full sync": [],
         "one backend drains": [],
@@ -104,11 +104,11 @@ def measure(balancer: Balancer, count: int, backends: int, turns: int) -> dict[s
     }
     for turn in range(turns):
         balancer.remove()
-        found["full sync"].append(timed(lambda: balancer.sync(wanted)))
+        found["full sync"].append(timed(lambda: balancer.sync(desired)))
         place = (turn * 7919) % count
-        whole = wanted[place]
+        whole = desired[place]
         drains = replace(whole, active=whole.active[1:], draining=whole.active[:1])
-        rest = wanted[:place] + wanted[place + 1 :]
+        rest = desired[:place] + desired[place + 1 :]
         steps: Sequence[tuple[str, list[VirtualService], bool]] = (
             ("one backend drains", [*rest, drains], False),
             ("... and is gone", [*rest, replace(drains, draining=())], False),
@@ -180,7 +180,7 @@ def run_inside(module: str, arguments: Sequence[str]) -> str:
             directory=Path(__file__).resolve().parents[1],
             **{_RESULT: str(OUT / result.name)},
         )
-        deadline = time.monotonic() + INSIDE_SECONDS_MAX
+        deadline = time.monotonic() + INSIDE_TIMEOUT_SECONDS
         while kernel.running and time.monotonic() < deadline:
             time.sleep(0.2)
         if not result.exists():

@@ -30,7 +30,7 @@ from time import monotonic
 from benchmarks import prober
 from benchmarks.harness import Board, Report, create, persistently, remove, run, service_spec
 from benchmarks.overlay_lab import (
-    CALL_SECONDS_MAX,
+    CALL_TIMEOUT_SECONDS,
     IMAGE,
     PYTHON,
     create_network,
@@ -47,8 +47,8 @@ PORT = 7000
 PUBLISHED = {"everywhere": 8080, "anywhere": 8081}
 REPLICAS = 3
 HEAL_SECONDS_MAX = 5.0
-PATIENCE_SECONDS = 90.0
-_LOOK_SECONDS = 0.05
+TIMEOUT_SECONDS = 90.0
+_POLL_SECONDS = 0.05
 _DIRECTORY = "/matrix"
 _COUNTED = """
 for place in "" $(ls /run/netns 2>/dev/null); do
@@ -79,7 +79,7 @@ class Matrix:
         self._work: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Matrix:
-        self._work = [asyncio.create_task(each) for each in (self._tell(), self._ask())]
+        self._work = [asyncio.create_task(each) for each in (self._tell(), self._send_request())]
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -127,9 +127,9 @@ class Matrix:
     async def whole(self, since: float) -> float:
         """Seconds from `since` until all have reached all. Raises TimeoutError, saying who has not."""
         while missing := await asyncio.to_thread(self.missing, since):
-            if monotonic() - since > PATIENCE_SECONDS:
+            if monotonic() - since > TIMEOUT_SECONDS:
                 raise TimeoutError("; ".join(missing[:5]))
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         return monotonic() - since
 
     def all_run(self) -> bool:
@@ -161,18 +161,18 @@ class Matrix:
 
     async def _tell(self) -> None:
         """Keeps the probers' targets current."""
-        told: dict[str, list[str]] = {}
+        reported: dict[str, list[str]] = {}
         while True:
             targets = {address: [task] for task, address in self.tasks().items()}
             targets |= {address: [name] for address, name in self.virtual_ips().items()}
-            if targets != told:
+            if targets != reported:
                 fresh = self.directory / "targets.new"
                 fresh.write_text(json.dumps(targets))
                 fresh.replace(self.directory / prober.TARGETS_FILE)
-                told = targets
-            await asyncio.sleep(_LOOK_SECONDS)
+                reported = targets
+            await asyncio.sleep(_POLL_SECONDS)
 
-    async def _ask(self) -> None:
+    async def _send_request(self) -> None:
         """From outside, through every host's ports."""
         while True:
             began = monotonic()
@@ -184,18 +184,18 @@ class Matrix:
         self.probes += 1
         host, _, port = url.partition(":")
         try:
-            async with asyncio.timeout(prober.ANSWER_SECONDS_MAX):
+            async with asyncio.timeout(prober.RESPONSE_TIMEOUT_SECONDS):
                 reader, writer = await asyncio.open_connection(host, int(port))
                 try:
-                    said = (await reader.read(256)).decode().split()
+                    output = (await reader.read(256)).decode().split()
                 finally:
                     writer.close()
         except (OSError, TimeoutError) as error:
             self._outside[url] = (began, str(error) or "timed out")
             return
-        if said[:1] != [name] and said:
-            self.strays[f"{url} is {name}, but {said} answered"] += 1
-        self._outside[url] = (began, "" if said[:1] == [name] else f"{said} answered")
+        if output[:1] != [name] and output:
+            self.strays[f"{url} is {name}, but {output} answered"] += 1
+        self._outside[url] = (began, "" if output[:1] == [name] else f"{output} answered")
 
 
 def _overlay_address(task: pb.Task) -> str:
@@ -242,7 +242,7 @@ class Chaos:
         self.matrix.down.add(name)
         await self.board.listen_without(name)
         await self.lab.kill(name)
-        await self.lab.wait_state(name, pb.NODE_STATE_DOWN, timeout=PATIENCE_SECONDS)
+        await self.lab.wait_state(name, pb.NODE_STATE_DOWN, timeout=TIMEOUT_SECONDS)
         await self._whole("node Down", monotonic())
         await self._all_run("node Down")
         await self.lab.start(name)
@@ -265,9 +265,9 @@ class Chaos:
         """The cluster says that all tasks that should run do, and they do reach each other."""
         began = monotonic()
         while not self.matrix.all_run():
-            if monotonic() - began > PATIENCE_SECONDS:
+            if monotonic() - began > TIMEOUT_SECONDS:
                 raise TimeoutError(f"{len(self.matrix.tasks())} tasks run")
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         self.ran.setdefault(after, []).append(monotonic() - began)
         await self._whole(f"{after}, tasks replaced", monotonic())
 
@@ -295,7 +295,7 @@ async def probing(lab: Lab, board: Board, directory: Path) -> AsyncIterator[Matr
 
         async def forget(client: NodeClient) -> None:
             request = pb.RemoveNetworkRequest(network_id=network_id)
-            await told(client.control.RemoveNetwork(request, timeout=CALL_SECONDS_MAX))
+            await told(client.control.RemoveNetwork(request, timeout=CALL_TIMEOUT_SECONDS))
 
         await persistently(lab, forget)
 
@@ -319,8 +319,8 @@ async def things(lab: Lab, name: str) -> Counter[str]:
     process = await asyncio.create_subprocess_exec(
         *words, env={**os.environ, **more}, stdout=asyncio.subprocess.PIPE
     )
-    said, _ = await process.communicate()
-    return Counter(said.decode().splitlines())
+    output, _ = await process.communicate()
+    return Counter(output.decode().splitlines())
 
 
 async def left_behind(lab: Lab, before: dict[str, Counter[str]], *, seconds: float) -> dict[str, str]:
@@ -354,7 +354,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
                 chaos = Chaos(lab, board, matrix, rng)
                 done = await _hurt(chaos, options, report)
                 matrix.count_strays()
-            left = await left_behind(lab, before, seconds=PATIENCE_SECONDS)
+            left = await left_behind(lab, before, seconds=TIMEOUT_SECONDS)
     report.figure("seconds of it", options.minutes * 60.0)
     for kind, count in sorted(done.items()):
         report.figure(f"faults: {kind}", count)

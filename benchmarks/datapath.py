@@ -39,7 +39,7 @@ PORT = 7000
 INGRESS, HOST_MODE = 8080, 8081
 SERVER_NODE, CLIENT_NODE, OTHER_NODE = "worker1", "worker2", "manager1"
 OUR_RESOLVER, DOCKERS_RESOLVER = "127.0.0.12", "127.0.0.11"
-START_SECONDS_MAX = 30.0
+START_TIMEOUT_SECONDS = 30.0
 _SLEEP = ["sleep", "86400"]
 
 Figures = dict[str, dict[str, list[float]]]
@@ -126,7 +126,7 @@ async def serving(namespace: Path) -> AsyncIterator[None]:
     process = await _peer("serve", str(namespace), str(PORT))
     try:
         assert process.stdout is not None
-        async with asyncio.timeout(START_SECONDS_MAX):
+        async with asyncio.timeout(START_TIMEOUT_SECONDS):
             if (await process.stdout.readline()).decode().strip() != SERVING:
                 raise RuntimeError("the server does not start")
         yield
@@ -150,7 +150,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
             if ends is not None:
                 await stack.enter_async_context(serving(ends.server))
         found = await _measured(options, lab, ours, vip, theirs)
-    _tell(report, found, theirs is not None)
+    _print_figures(report, found, theirs is not None)
 
 
 async def _measured(
@@ -158,7 +158,7 @@ async def _measured(
 ) -> Figures:
     hosts_of = {node.name: node.address for node in lab.layout.nodes}
     inside = str(ours.client)
-    asked = {
+    requested = {
         "direct": Way(inside, ours.server_address, PORT),
         "service address": Way(inside, vip, PORT),
         "ingress, server's host": Way("", hosts_of[SERVER_NODE], INGRESS),
@@ -167,22 +167,22 @@ async def _measured(
     }
     resolvers = {"our resolver": Way(inside, OUR_RESOLVER, 53)}
     if theirs is not None:
-        asked["Docker's overlay"] = Way(str(theirs.client), theirs.server_address, PORT)
+        requested["Docker's overlay"] = Way(str(theirs.client), theirs.server_address, PORT)
         resolvers["Docker's resolver"] = Way(str(theirs.client), DOCKERS_RESOLVER, 53)
-    found: Figures = {way: {} for way in (*asked, *resolvers)}
+    found: Figures = {way: {} for way in (*requested, *resolvers)}
     for _ in range(options.rounds):
-        for what, ways in (("ask", asked), ("resolve", resolvers)):
+        for what, ways in (("ask", requested), ("resolve", resolvers)):
             process = await _peer(what, str(options.seconds), json.dumps(ways))
-            said, _ = await process.communicate()
+            output, _ = await process.communicate()
             if process.returncode != 0:
                 raise RuntimeError(f"the client failed: {what}")
-            for way, values in json.loads(said).items():
+            for way, values in json.loads(output).items():
                 for kind, value in values.items():
                     found[way].setdefault(kind, []).append(value)
     return found
 
 
-def _tell(report: Report, found: Figures, with_docker: bool) -> None:
+def _print_figures(report: Report, found: Figures, with_docker: bool) -> None:
     for way, values in found.items():
         report.figure(f"{way}: one request, p50", statistics.median(values["latency"]) * 1e6, unit="us")
         if "stream" in values:

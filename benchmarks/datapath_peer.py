@@ -5,7 +5,7 @@ python -m benchmarks.datapath_peer ask SECONDS WAYS
 python -m benchmarks.datapath_peer resolve SECONDS WAYS
 
 WAYS is JSON: for each way's name, the network namespace to ask from ("" for this one), and
-whom. `ask` prints, as JSON, for each way how long a request of 200 bytes on a kept connection
+whom. `send_request` prints, as JSON, for each way how long a request of 200 bytes on a kept connection
 takes at the median, in seconds, and the bytes per second of one stream. `resolve` does so for
 questions to name servers: how long one alone takes, and how many are answered per second with
 32 on their way. All take turns of a few milliseconds. Blocking: what is measured is the way,
@@ -32,7 +32,7 @@ REQUEST_BYTES = 200
 CHUNK_BYTES = 1 << 18
 BURST_BYTES = 1 << 25
 """After so many of a stream, the server says that it has them."""
-ANSWER_SECONDS_MAX = 10.0
+RESPONSE_TIMEOUT_SECONDS = 10.0
 IN_A_TURN = 25
 """Requests."""
 WINDOW = 32
@@ -77,7 +77,7 @@ def _serve_one(connection: socket.socket) -> None:
                 left = BURST_BYTES
 
 
-def ask(ways: Mapping[str, Way], seconds: float) -> Figures:
+def send_request(ways: Mapping[str, Way], seconds: float) -> Figures:
     requests = _in_turns(ways, seconds, lambda way: _connected(way, PING), _requests)
     bursts = _in_turns(ways, seconds, lambda way: _connected(way, BULK), _burst)
     return {
@@ -132,7 +132,7 @@ def _inside(namespace: str, work: Callable[[], T]) -> T:
 
 
 def _connected(way: Way, kind: bytes) -> socket.socket:
-    connection = socket.create_connection((way.address, way.port), timeout=ANSWER_SECONDS_MAX)
+    connection = socket.create_connection((way.address, way.port), timeout=RESPONSE_TIMEOUT_SECONDS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.sendall(kind)
     return connection
@@ -162,7 +162,7 @@ def _burst(connection: socket.socket) -> float:
 
 def _questioner(way: Way) -> socket.socket:
     asking = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    asking.settimeout(ANSWER_SECONDS_MAX)
+    asking.settimeout(RESPONSE_TIMEOUT_SECONDS)
     asking.connect((way.address, way.port))
     return asking
 
@@ -174,8 +174,8 @@ def _questions(asking: socket.socket, window: int) -> float:
     began = time.perf_counter()
     for number in range(count + window):
         if number >= window:
-            _, flags, _, answers = struct.unpack("!HHHH", asking.recv(512)[:8])
-            if flags & 0x0F or not answers:
+            _, flags, _, responses = struct.unpack("!HHHH", asking.recv(512)[:8])
+            if flags & 0x0F or not responses:
                 raise SystemExit(f"{asking.getpeername()} does not know {QUESTION}")
         if number < count:
             # RFC 1035: a question for an address, recursion wanted.
@@ -191,7 +191,7 @@ def main() -> None:
         serve(int(port))
         return
     seconds, ways = float(words[0]), {name: Way(*way) for name, way in json.loads(words[1]).items()}
-    print(json.dumps((ask if what == "ask" else resolve)(ways, seconds)))
+    print(json.dumps((send_request if what == "ask" else resolve)(ways, seconds)))
 
 
 if __name__ == "__main__":

@@ -31,8 +31,8 @@ async def display(socket: Path, service_id: str) -> None:
     async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(socket), limit=1)) as session:
 
         async def ask(path: str, **parameters: str) -> Any:
-            async with session.get(f"http://docker/v1.51{path}", params=parameters) as answer:
-                return await answer.json()
+            async with session.get(f"http://docker/v1.51{path}", params=parameters) as response:
+                return await response.json()
 
         while True:
             await ask(f"/services/{service_id}")

@@ -24,7 +24,7 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 COMMAND = ("sleep", "3600")
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 # Beside the lab's managers, which have addresses of their own.
 _SWARM_BRIDGE = "docker_gwbridge"
 SWARM_ADDRESS = "127.0.0.1:23777"
@@ -49,7 +49,7 @@ async def until_in_thread(true: Callable[[], bool]) -> None:
     while True:
         if await asyncio.to_thread(true):
             return
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def by_docker(client: Any, image: str, replicas: int) -> float:

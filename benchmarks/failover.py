@@ -34,10 +34,10 @@ from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
 
 WRITES_PER_SERVICE = 25
-CALL_SECONDS_MAX = 2.0
+CALL_TIMEOUT_SECONDS = 2.0
 PAUSE_SECONDS = 0.005
 CALM_SECONDS = 0.5
-DOCKER_CALL_SECONDS_MAX = 2.0
+DOCKER_CALL_TIMEOUT_SECONDS = 2.0
 _NUMBERS = counting()
 
 log = structlog.get_logger(__name__)
@@ -104,22 +104,22 @@ class Writer:
 
     async def _create(self, spec: pb.ServiceSpec, operation: str) -> None:
         request = pb.CreateServiceRequest(operation_id=operation, spec=spec)
-        await told(self._clients[self._at].control.CreateService(request, timeout=CALL_SECONDS_MAX))
+        await told(self._clients[self._at].control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS))
 
     async def _update(self, spec: pb.ServiceSpec, operation: str) -> None:
         control = self._clients[self._at].control
         got = await told(
-            control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_SECONDS_MAX)
+            control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_TIMEOUT_SECONDS)
         )
         request = pb.UpdateServiceRequest(
             operation_id=operation, service_id=got.service.id, version=got.service.version.index, spec=spec
         )
         with contextlib.suppress(Conflict):
-            await told(control.UpdateService(request, timeout=CALL_SECONDS_MAX))
+            await told(control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
             return
         # Somebody changed it between: only this writer does, so it was this very operation.
         got = await told(
-            control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_SECONDS_MAX)
+            control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_TIMEOUT_SECONDS)
         )
         if got.service.spec.labels["number"] != spec.labels["number"]:
             raise Conflict(f"{spec.name} was read at an old version")
@@ -140,9 +140,9 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         names = [node.name for node in lab.layout.managers]
         await lab.wait_ready(names)
         lost = {name: await _lost(lab, name, writes) for name in names}
-    _tell(report, "leader killed", pauses, p50=0.8, p99=2.0)
+    _print_figures(report, "leader killed", pauses, p50=0.8, p99=2.0)
     if docker_pauses:
-        _tell(report, "Docker's leader killed", docker_pauses)
+        _print_figures(report, "Docker's leader killed", docker_pauses)
     report.figure("writes acknowledged", writes.count, at_least=options.least_writes)
     for name in names:
         report.figure(f"acknowledged writes missing on {name}", lost[name], at_most=0)
@@ -163,7 +163,7 @@ def _shares(total: int, parts: int) -> list[int]:
     return [total * (n + 1) // parts - total * n // parts for n in range(parts)]
 
 
-def _tell(
+def _print_figures(
     report: Report, what: str, pauses: list[float], *, p50: float | None = None, p99: float | None = None
 ) -> None:
     """With fewer than a hundred rounds p99 is the slowest of them."""
@@ -194,7 +194,7 @@ async def _docker_round(swarm: Swarm) -> float:
             if host is leader:
                 continue
             with contextlib.suppress(Refused, aiohttp.ClientError, TimeoutError):
-                async with asyncio.timeout(DOCKER_CALL_SECONDS_MAX):
+                async with asyncio.timeout(DOCKER_CALL_TIMEOUT_SECONDS):
                     await swarm.create_config(host, f"w{uuid4().hex}", b"x" * 200)
                 took = monotonic() - began
                 await swarm.boot(leader)

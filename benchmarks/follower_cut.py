@@ -28,14 +28,14 @@ from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
 from swarmlet.raft.state import RaftSettings
 
-CALL_SECONDS_MAX = 12.0
+CALL_TIMEOUT_SECONDS = 12.0
 """More than a manager takes to say that it cannot."""
-ANSWER_SECONDS_MAX = 11.0
+RESPONSE_SECONDS_MAX = 11.0
 AFTER_SECONDS_MAX = 5.0
 PAUSE_SECONDS = 0.02
 CALM_SECONDS = 3.0
 """After a healing: a returning manager would depose the leader in that time if it did."""
-READY_SECONDS_MAX = 120.0
+READY_TIMEOUT_SECONDS = 120.0
 LEADS = b"this manager leads"
 
 
@@ -65,11 +65,11 @@ async def _cut_followers(lab: Lab, options: argparse.Namespace, report: Report) 
         leader = await lab.leader()
         followers = [node.name for node in lab.layout.managers if node.name != leader]
         cut = followers[round_ % len(followers)]
-        asked = [node.name for node in lab.layout.managers if node.name != cut]
+        requested = [node.name for node in lab.layout.managers if node.name != cut]
         before = _elections(lab)
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as clients:
-            for name in asked:
+            for name in requested:
                 clients.create_task(_write(lab, name, calls, stop))
             await lab.cut(cut)
             try:
@@ -77,7 +77,7 @@ async def _cut_followers(lab: Lab, options: argparse.Namespace, report: Report) 
             finally:
                 await lab.heal(cut)
             healed = monotonic()
-            await lab.wait_ready([node.name for node in lab.layout.managers], timeout=READY_SECONDS_MAX)
+            await lab.wait_ready([node.name for node in lab.layout.managers], timeout=READY_TIMEOUT_SECONDS)
             back.append(monotonic() - healed)
             await asyncio.sleep(CALM_SECONDS)
             stop.set()
@@ -105,7 +105,7 @@ async def _write(lab: Lab, name: str, calls: Calls, stop: asyncio.Event) -> None
             call = client.control.CreateConfig(
                 # A busy machine may take longer to connect to the socket than the client's patience.
                 request,
-                timeout=CALL_SECONDS_MAX,
+                timeout=CALL_TIMEOUT_SECONDS,
                 wait_for_ready=True,
             )
             try:
@@ -171,7 +171,7 @@ async def _cut_leaders(lab: Lab, options: argparse.Namespace, report: Report) ->
         "leader cut off: longest wait for an answer of it",
         truth.slowest,
         unit="s",
-        at_most=ANSWER_SECONDS_MAX,
+        at_most=RESPONSE_SECONDS_MAX,
     )
     report.spread("leader cut off: first write by the others", elsewhere, worst=AFTER_SECONDS_MAX)
     report.spread("leader healed: it answers for the new leader", back, worst=AFTER_SECONDS_MAX)
@@ -182,7 +182,7 @@ async def _put(lab: Lab, name: str, label: str, number: int) -> None:
     async with lab.connect(name) as client:
         spec = pb.ConfigSpec(name=word, data=b"x")
         request = pb.CreateConfigRequest(operation_id=word, spec=spec)
-        await told(client.control.CreateConfig(request, timeout=CALL_SECONDS_MAX))
+        await told(client.control.CreateConfig(request, timeout=CALL_TIMEOUT_SECONDS))
 
 
 async def _advance(lab: Lab, names: list[str], label: str, truth: Truth, stop: asyncio.Event) -> float:
@@ -215,7 +215,7 @@ async def _read(
         while not stop.is_set():
             known, began = truth.acknowledged, monotonic()
             try:
-                newest = await _newest(client, label, timeout=CALL_SECONDS_MAX)
+                newest = await _newest(client, label, timeout=CALL_TIMEOUT_SECONDS)
             except SwarmletError:
                 truth.errors += 1
             else:
@@ -230,7 +230,7 @@ async def _answers_again(lab: Lab, name: str, label: str, truth: Truth) -> None:
     async with lab.connect(name) as client, asyncio.timeout(60.0):
         while True:
             with contextlib.suppress(SwarmletError):
-                newest = await _newest(client, label, timeout=CALL_SECONDS_MAX)
+                newest = await _newest(client, label, timeout=CALL_TIMEOUT_SECONDS)
                 truth.stale += newest < known
                 return
             await asyncio.sleep(PAUSE_SECONDS)

@@ -57,10 +57,10 @@ def table(found: Mapping[int, Mapping[str, float]]) -> Table:
     shown = Table(title="growth", title_justify="left")
     for heading in ("nodes", *(f"{nodes:,}" for nodes in found), "factor for 10 x"):
         shown.add_column(heading)
-    names = dict.fromkeys(name for figures in found.values() for name in figures)
+    names = dict.fromkeys(name for metrics in found.values() for name in metrics)
     for name in names:
         if name not in HIDDEN:
-            costs = {nodes: figures[name] for nodes, figures in found.items() if name in figures}
+            costs = {nodes: metrics[name] for nodes, metrics in found.items() if name in metrics}
             cells = (f"{costs[nodes]:.3g}" if nodes in costs else "" for nodes in found)
             shown.add_row(name, *cells, growth(costs))
     return shown
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--directory", default="/dev/shm", help="for the leader's state; default /dev/shm")
     options = parser.parse_args(arguments)
     results = {nodes: measured(nodes, options.directory) for nodes in sorted(options.nodes)}
-    Console(width=WIDTH).print(table({nodes: figures for nodes, (_, figures) in results.items()}))
+    Console(width=WIDTH).print(table({nodes: metrics for nodes, (_, metrics) in results.items()}))
     return 0 if all(met for met, _ in results.values()) else 1
 
 

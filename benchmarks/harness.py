@@ -37,7 +37,7 @@ from tests.engine.engine import EngineMissing, start_engine
 Object = TypeVar("Object")
 Answer = TypeVar("Answer")
 
-CALL_SECONDS_MAX = 10.0
+CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.02
 WIDTH = 110
 """Of the report, in a terminal or not."""
@@ -142,7 +142,7 @@ async def fresh_lab(
 @contextmanager
 def any_engine() -> Iterator[str]:
     """Why there is no engine to measure with, or "" while there is: the machine's, or one of our own."""
-    if containers.engine_answers():
+    if containers.engine_responds():
         yield ""
         return
     with contextlib.ExitStack() as stack:
@@ -281,7 +281,7 @@ async def create(lab: Lab, spec: pb.ServiceSpec) -> str:
     request = pb.CreateServiceRequest(operation_id=f"bench-{uuid4().hex}", spec=spec)
 
     async def call(client: NodeClient) -> str:
-        return (await told(client.control.CreateService(request, timeout=CALL_SECONDS_MAX))).service_id
+        return (await told(client.control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS))).service_id
 
     return await persistently(lab, call)
 
@@ -297,7 +297,7 @@ async def change(lab: Lab, service_id: str, edit: Callable[[pb.ServiceSpec], Non
         request = pb.UpdateServiceRequest(
             operation_id=operation, service_id=service_id, version=got.service.version.index, spec=spec
         )
-        await told(client.control.UpdateService(request, timeout=CALL_SECONDS_MAX))
+        await told(client.control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 
@@ -306,7 +306,7 @@ async def remove(lab: Lab, service_id: str) -> None:
     request = pb.RemoveServiceRequest(operation_id=f"bench-{uuid4().hex}", service_id=service_id)
 
     async def call(client: NodeClient) -> None:
-        await told(client.control.RemoveService(request, timeout=CALL_SECONDS_MAX))
+        await told(client.control.RemoveService(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 

@@ -28,7 +28,7 @@ from swarmlet.manager.dispatcher.session_balancer import moves
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.manager import Manager
 from swarmlet.node.state.directory import StateDir
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.raft.state import RaftSettings
@@ -38,8 +38,8 @@ from swarmlet.store.watch import Change
 LEADER = "leader"
 SETTINGS = RaftSettings(election_seconds_min=30.0, election_seconds_max=60.0)
 """The leader is to be the measured one, also where all managers share a processor."""
-PATIENCE_SECONDS = 600.0
-LOOK_SECONDS = 0.05
+TIMEOUT_SECONDS = 600.0
+POLL_SECONDS = 0.05
 
 
 class Member(Manager):
@@ -51,9 +51,9 @@ class Member(Manager):
         identity = Identity.from_pem(certificate_pem=certificate, key_pem=key, root_pem=root.certificate_pem)
         state = StateDir(directory)
         address = f"127.0.0.1:{_free_port()}"
-        vault = Vault.create(state, identity)
+        keystore = KeyStore.create(state, identity)
         if name == LEADER:
-            files = RaftFiles(state.raft, vault.keys.ring)
+            files = RaftFiles(state.raft, keystore.keys.ring)
             bootstrap(files, pb.RaftMember(node_id=name, address=address))
             files.journal.close()
         super().__init__(
@@ -61,7 +61,7 @@ class Member(Manager):
                 state_dir=directory, socket=directory / "socket", listen_addr=address, raft=SETTINGS
             ),
             state=state,
-            vault=vault,
+            vault=keystore,
             just_locked=lambda: None,
             identity=lambda: identity,
             advertise_addr=address,
@@ -84,7 +84,7 @@ class Leader(Member):
     async def leading(self, nodes: int, managers: int = 1) -> AsyncGenerator[Control, None]:
         """Leads a cluster that knows so many nodes, with other managers in processes of their own."""
         await self.start()
-        await self.wait_until_leading(PATIENCE_SECONDS)
+        await self.wait_until_leading(TIMEOUT_SECONDS)
         await write_initial_cluster(
             self.store,
             cluster_id=CLUSTER,
@@ -178,7 +178,7 @@ class Leader(Member):
             nodes = self.store.view.nodes
             await until(
                 lambda: sum(node.status.state == pb.NODE_STATE_READY for node in nodes) > int(count),
-                look_seconds=LOOK_SECONDS * (1 + int(count) // 100),
+                look_seconds=POLL_SECONDS * (1 + int(count) // 100),
             )
             yield process
         finally:
@@ -186,9 +186,9 @@ class Leader(Member):
             await process.wait()
 
 
-async def until(true: Callable[[], bool], *, look_seconds: float = LOOK_SECONDS) -> float:
+async def until(true: Callable[[], bool], *, look_seconds: float = POLL_SECONDS) -> float:
     """Returns when it became true, by the monotonic clock."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while not true():  # noqa: ASYNC110 - looking seldom costs less than hearing of every change
             await asyncio.sleep(look_seconds)
     return monotonic()

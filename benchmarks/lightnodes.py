@@ -20,8 +20,7 @@ import structlog
 
 from benchmarks.agents import CLUSTER, Credentials, node_names, now
 from swarmlet import __version__
-from swarmlet.agent import agent
-from swarmlet.agent import manager_client as leaderlink
+from swarmlet.agent import agent, manager_client
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
@@ -47,14 +46,14 @@ class Balancers:
         self._services = services
         self.tasks = frozenset[str]().union(*services.values())
 
-    def after(self, told: pb.Assignments, *, is_complete: bool) -> Balancers:
-        kept = told.kept_service_ids if is_complete else self._services
+    def after(self, reported: pb.Assignments, *, is_complete: bool) -> Balancers:
+        kept = reported.kept_service_ids if is_complete else self._services
         services = {service_id: self._services[service_id] for service_id in kept}
-        for service_id in told.removed_service_ids:
+        for service_id in reported.removed_service_ids:
             services.pop(service_id, None)
-        for service in told.services:
+        for service in reported.services:
             services[service.service_id] = _active(service.endpoints)
-        for change in told.changed_services:
+        for change in reported.changed_services:
             touched = {*change.removed_task_ids, *(endpoint.task_id for endpoint in change.endpoints)}
             services[change.service_id] = (services[change.service_id] - touched) | _active(change.endpoints)
         return Balancers(services)
@@ -92,7 +91,7 @@ class Node(asyncio.Protocol):
         """The manager knows of the hello."""
         self._begun: asyncio.Future[None] = self._loop.create_future()
         self._ended: asyncio.Future[None] = self._loop.create_future()
-        self._patience_seconds = leaderlink.HANDSHAKE_SECONDS
+        self._patience_seconds = manager_client.HANDSHAKE_SECONDS
         self._period_seconds = 0.0
         self._heard_at = 0.0
         self._beating: asyncio.TimerHandle | None = None
@@ -114,12 +113,12 @@ class Node(asyncio.Protocol):
         self._answered, self._begun, self._ended = (self._loop.create_future() for _ in range(3))
         if self._transport is None or self._transport.is_closing():
             self._address = self._address or self._rng.choice(self._addresses)
-            patience_seconds, self._patience_seconds = self._patience_seconds, 2 * self._patience_seconds
+            timeout_seconds, self._patience_seconds = self._patience_seconds, 2 * self._patience_seconds
             address, self._address = self._address, ""
-            async with asyncio.timeout(patience_seconds):
+            async with asyncio.timeout(timeout_seconds):
                 await self._dial(MANAGER_NAME, address, lambda: self)
             self._address = address
-            self._patience_seconds = leaderlink.HANDSHAKE_SECONDS
+            self._patience_seconds = manager_client.HANDSHAKE_SECONDS
         self._hello.hello.services_digest = self._services_digest
         self._hello.hello.nodes_digest = self._nodes_digest
         self._write(framed(self._hello.SerializeToString()))
@@ -203,21 +202,21 @@ class Node(asyncio.Protocol):
         if own.removed_service_ids:
             removed = pb.Assignments(removed_service_ids=own.removed_service_ids)
             self.balancers = self.balancers.after(removed, is_complete=False)
-        told = _parsed(frame[begin + own_bytes :])
-        self._services_digest = told.services_digest or self._services_digest
-        self._nodes_digest = told.nodes_digest or self._nodes_digest
-        self.balancers = self._balancers_after(told, is_complete=own.complete)
+        reported = _parsed(frame[begin + own_bytes :])
+        self._services_digest = reported.services_digest or self._services_digest
+        self._nodes_digest = reported.nodes_digest or self._nodes_digest
+        self.balancers = self._balancers_after(reported, is_complete=own.complete)
         self._write(_framed(applied=pb.AssignmentsApplied(version=own.version)))
         for task in own.tasks:
             self._take_task(task)
 
-    def _balancers_after(self, told: pb.Assignments, *, is_complete: bool) -> Balancers:
+    def _balancers_after(self, reported: pb.Assignments, *, is_complete: bool) -> Balancers:
         if self._is_on_overlay:
-            return self.balancers.after(told, is_complete=is_complete)
+            return self.balancers.after(reported, is_complete=is_complete)
         # All others with this digest were told the same.
         known = self._cluster.known
         if self._services_digest not in known:
-            known[self._services_digest] = self.balancers.after(told, is_complete=is_complete)
+            known[self._services_digest] = self.balancers.after(reported, is_complete=is_complete)
         return known[self._services_digest]
 
     def _take_task(self, task: pb.Task) -> None:

@@ -171,7 +171,7 @@ class Member:
         await self._until(lambda: self.node.core._snapshot_index > before)
         self.node.configure(pb.RaftConfig())
         await self._until(
-            lambda: not (self.node._files.journal.may_shrink or self.node._carrier._background.tasks)
+            lambda: not (self.node._files.journal.may_shrink or self.node._snapshot_manager._background.tasks)
         )
         return {}
 

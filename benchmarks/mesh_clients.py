@@ -16,17 +16,17 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmlet.lab.loadgen import Load, Outcome
+from swarmlet.lab.loadgen import LoadGenerator, Outcome
 
 NEW, KEPT = "new connections", "kept connections"
-ANSWER_SECONDS_MAX = 15.0
+RESPONSE_TIMEOUT_SECONDS = 15.0
 """Who is answered late has lost nothing; how late is what the latencies say."""
 STARTED = b"asking\n"
 
 
-async def ask(rate: float, urls: Sequence[str]) -> dict[str, Outcome]:
-    new = Load(urls, rate=rate / 2, timeout=ANSWER_SECONDS_MAX)
-    kept = Load(urls, rate=rate / 2, timeout=ANSWER_SECONDS_MAX, keep_alive=True)
+async def send_request(rate: float, urls: Sequence[str]) -> dict[str, Outcome]:
+    new = LoadGenerator(urls, rate=rate / 2, timeout=RESPONSE_TIMEOUT_SECONDS)
+    kept = LoadGenerator(urls, rate=rate / 2, timeout=RESPONSE_TIMEOUT_SECONDS, keep_alive=True)
     enough = asyncio.Event()
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), enough.set)
     async with new, kept:
@@ -61,8 +61,8 @@ async def asking(
             raise RuntimeError("the clients do not start")
         yield outcomes
         process.stdin.close()
-        said: dict[str, dict[str, Any]] = json.loads(await process.stdout.readline())
-        for how, fields in said.items():
+        output: dict[str, dict[str, Any]] = json.loads(await process.stdout.readline())
+        for how, fields in output.items():
             fields |= {name: Counter(fields[name]) for name in ("failures", "bodies")}
             outcomes[how] = Outcome(**fields)
     finally:
@@ -71,7 +71,7 @@ async def asking(
 
 
 def main() -> None:
-    outcomes = asyncio.run(ask(float(sys.argv[1]), sys.argv[2:]))
+    outcomes = asyncio.run(send_request(float(sys.argv[1]), sys.argv[2:]))
     print(json.dumps({how: vars(outcome) for how, outcome in outcomes.items()}))
 
 

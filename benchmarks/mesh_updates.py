@@ -23,7 +23,7 @@ from benchmarks import drained_server
 from benchmarks.harness import Board, Report, change, create, persistently, run, service_spec
 from benchmarks.mesh_clients import asking
 from benchmarks.overlay_lab import (
-    CALL_SECONDS_MAX,
+    CALL_TIMEOUT_SECONDS,
     IMAGE,
     PYTHON,
     container_namespace,
@@ -41,7 +41,7 @@ from swarmlet.lab.loadgen import Outcome
 
 FEWER = 3
 PUBLISHED, PRESERVING, TARGET = 8080, 8081, 80
-PHASE_SECONDS_MAX = 90.0
+PHASE_TIMEOUT_SECONDS = 90.0
 CLIENT_NODE = "manager1"
 """Never drained: a client that is moved asks nobody for a while."""
 _HEALTHY = ["CMD", "busybox", "wget", "-q", "-O", "/dev/null", f"http://127.0.0.1:{TARGET}/"]
@@ -109,7 +109,7 @@ class Mesh:
             self.timeline.append(f"{began:.2f} - {monotonic() - self.began:.2f} s {what}")
 
     async def _until(self, true: Callable[[], bool]) -> None:
-        await self.board.until(true, timeout=PHASE_SECONDS_MAX)
+        await self.board.until(true, timeout=PHASE_TIMEOUT_SECONDS)
 
     def _alive(self) -> list[pb.Task]:
         """Their containers run, whether they should or not."""
@@ -196,7 +196,7 @@ async def set_availability(lab: Lab, name: str, availability: pb.NodeAvailabilit
         request = pb.UpdateNodeRequest(
             operation_id=operation, node_id=node_id, version=got.node.version.index, spec=spec
         )
-        await told(client.control.UpdateNode(request, timeout=CALL_SECONDS_MAX))
+        await told(client.control.UpdateNode(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 

@@ -28,10 +28,8 @@ from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 from benchmarks import balancers, overlays
 from swarmlet.network.balancer.ipvs import IpvsBalancer
 from swarmlet.network.balancer.nftables import NftablesBalancer
-from swarmlet.network.netlink import conntrack as flows
-from swarmlet.network.netlink import fdb as entries
-from swarmlet.network.netlink import ipvs as ipvsnetlink
-from swarmlet.network.netlink import links
+from swarmlet.network.netlink import conntrack as conntrack_flows
+from swarmlet.network.netlink import fdb, ipvs, links
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.virtual_services import Balancer
@@ -97,13 +95,13 @@ def entry_readers(found: Figures) -> None:
     mac = "02:42:0a:00:00:01"
     with RouteSocket() as kernel, IPRoute() as iproute:
         index = links.list_links(kernel)["eth0"].index
-        write = partial(iproute.neigh, "replace", ifindex=index, lladdr=mac, state=entries.PERMANENT)
-        batch = (entries.add_neighbour(index, each.packed, b"\2" * 6) for each in addresses)
+        write = partial(iproute.neigh, "replace", ifindex=index, lladdr=mac, state=fdb.PERMANENT)
+        batch = (fdb.add_neighbour(index, each.packed, b"\2" * 6) for each in addresses)
         timed(found, "write, IPRoute", lambda: all(write(dst=str(each)) for each in addresses))
         timed(found, "write, batches", lambda: kernel.apply(batch))
         dump = partial(iproute.neigh, "dump", family=socket.AF_INET)
         timed(found, "read, pyroute2", lambda: [(each.get("dst"), each.get("lladdr")) for each in dump()])
-        timed(found, "read, by hand", lambda: entries.list_neighbours(kernel, index))
+        timed(found, "read, by hand", lambda: fdb.list_neighbours(kernel, index))
 
 
 def flow_readers(found: Figures) -> None:
@@ -119,12 +117,14 @@ def flow_readers(found: Figures) -> None:
     with NFCTSocket() as conntrack:
         ends = [("tuple_orig", "ip", "v4_dst"), ("tuple_reply", "ip", "v4_src")]
         timed(found, "read, pyroute2", lambda: [[flow.get(end) for end in ends] for flow in conntrack.dump()])
-    timed(found, "read, by hand", lambda: flows.forget({service.address: [IPv4Address("10.3.0.1")]}))
+    timed(
+        found, "read, by hand", lambda: conntrack_flows.forget({service.address: [IPv4Address("10.3.0.1")]})
+    )
 
 
 def ipvs_readers(found: Figures) -> None:
     IpvsBalancer().sync(balancers.services(SERVICES, BACKENDS))
-    with IPVS() as library, ipvsnetlink.IpvsSocket() as own:
+    with IPVS() as library, ipvs.IpvsSocket() as own:
 
         def backends() -> None:
             for service in library.service("dump"):
@@ -133,7 +133,7 @@ def ipvs_readers(found: Figures) -> None:
                     backend.get(("dest", "addr"))
 
         timed(found, "services, pyroute2", backends)
-        timed(found, "services, by hand", ipvsnetlink.services)
+        timed(found, "services, by hand", ipvs.services)
         counters = ("service", "stats64", "IPVS_STATS_ATTR_CONNS")
         timed(found, "counters, pyroute2", lambda: [each.get(counters) for each in library.service("dump")])
         timed(found, "counters, by hand", own.mark_traffic)

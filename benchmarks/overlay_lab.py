@@ -24,7 +24,7 @@ from tests.engine.engine import root_file_system
 
 IMAGE = "mesh-test:1"
 SERVICE_LABEL = "com.docker.swarm.service.name"
-CALL_SECONDS_MAX = 10.0
+CALL_TIMEOUT_SECONDS = 10.0
 PYTHON = str(Path(sys.executable).resolve())
 
 
@@ -73,7 +73,7 @@ async def create_network(lab: Lab, name: str) -> str:
     )
 
     async def call(client: NodeClient) -> str:
-        return (await told(client.control.CreateNetwork(request, timeout=CALL_SECONDS_MAX))).network_id
+        return (await told(client.control.CreateNetwork(request, timeout=CALL_TIMEOUT_SECONDS))).network_id
 
     return await persistently(lab, call)
 

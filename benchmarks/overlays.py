@@ -54,9 +54,9 @@ async def measure(overlays: Overlays, specs: list[OverlaySpec], turns: int) -> d
     """Seconds of every turn."""
     found: dict[str, list[float]] = {}
 
-    async def timed(name: str, wanted: list[OverlaySpec], verify: bool, expected: int | None) -> None:
+    async def timed(name: str, desired: list[OverlaySpec], verify: bool, expected: int | None) -> None:
         started = time.perf_counter()
-        repairs = await overlays.sync(wanted, verify=verify)
+        repairs = await overlays.sync(desired, verify=verify)
         found.setdefault(name, []).append(time.perf_counter() - started)
         if expected is not None and repairs != Repairs(changed=expected):
             raise RuntimeError(f"{name} did {repairs}")

@@ -31,7 +31,7 @@ SHARE_PER_TAB_MAX = 0.05
 SERVICES = 100
 CONNECT_TURNS_MAX = 600
 LINES_A_SECOND = 10_000
-ANSWER_SECONDS_MAX = 0.1
+RESPONSE_SECONDS_MAX = 0.1
 _WATCH_KEYS = """(() => {
     window.answers = [];
     const take = (list) => answers.push(...list.getEntries().map((each) => each.duration / 1000));
@@ -116,8 +116,10 @@ async def _share(seconds: float) -> float:
 async def _readers(pages: Pages, tabs: int) -> AsyncIterator[None]:
     """In a process of their own."""
     cookies = {cookie.key: cookie.value for cookie in pages.client.session.cookie_jar}
-    told = json.dumps([pages.origin, cookies, tabs])
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "benchmarks.pages", "--read", told)
+    reported = json.dumps([pages.origin, cookies, tabs])
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "benchmarks.pages", "--read", reported
+    )
     try:
         yield
     finally:
@@ -142,7 +144,7 @@ async def _on_screen(pages: Pages, service: pb.Service) -> tuple[list[float], li
     reached = []
     async with a_browser() as browser:
         page = await browser.page()
-        await page.go(f"{pages.origin}/login#{pages.doorkeeper.link(pb.AccessToken(name='reader'))}")
+        await page.go(f"{pages.origin}/login#{pages.authenticator.link(pb.AccessToken(name='reader'))}")
         await page.until("document.querySelector('#main h1')")
         await page.click("Services", within="nav")
         await page.sees("image:1")
@@ -151,8 +153,8 @@ async def _on_screen(pages: Pages, service: pb.Service) -> tuple[list[float], li
             made[number + 2] = time.time()
             await updated(pages.desk, service, with_image(service, f"image:{number + 2}"))
             await asyncio.sleep(0.31)
-            asked = time.time()
-            reached.append(await page.run("Date.now() / 1000") - asked)
+            requested = time.time()
+            reached.append(await page.run("Date.now() / 1000") - requested)
         seen = await page.run("window.seen")
     # Of changes that follow each other closely only the last may be drawn.
     numbers = {int(image.partition(":")[2]): at for image, at in seen.items()}
@@ -169,7 +171,7 @@ async def _measure_logs(options: argparse.Namespace, report: Report) -> None:
         # For longer than all that follows.
         pages.desk.control.log_source = Torrent(batches=10_000, letters=100, pause_seconds=batch_seconds)
         page = await browser.page()
-        await page.go(f"{pages.origin}/login#{pages.doorkeeper.link(pb.AccessToken(name='reader'))}")
+        await page.go(f"{pages.origin}/login#{pages.authenticator.link(pb.AccessToken(name='reader'))}")
         await page.until("document.querySelector('#main h1')")
         await page.click("Logs", within="nav")
         await page.run("history.replaceState(null, '', '/logs?of=web')")
@@ -183,12 +185,12 @@ async def _measure_logs(options: argparse.Namespace, report: Report) -> None:
             await page.type("end")
             await asyncio.sleep(0.5)
             await page.run("document.activeElement.select()")
-        answers = await page.run("answers")
+        responses = await page.run("answers")
         grown = (await _heap(page) - before) / 2**20
         missing = await page.run("document.querySelector('.log .note')?.textContent ?? ''")
     report.figure("lines a second of a log", LINES_A_SECOND)
     # What takes less than 16 ms is not among them.
-    report.spread("a key is answered", answers or [0.016], p50=ANSWER_SECONDS_MAX)
+    report.spread("a key is answered", responses or [0.016], p50=RESPONSE_SECONDS_MAX)
     report.figure("memory that the page takes in addition meanwhile", grown, unit="MiB", at_most=10)
     report.figure("lines left out", int("".join(filter(str.isdecimal, missing)) or 0))
 

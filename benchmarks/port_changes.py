@@ -29,15 +29,15 @@ from benchmarks.harness import Board, Report, create, fresh_lab, run, service_sp
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load, Outcome
+from swarmlet.lab.loadgen import LoadGenerator, Outcome
 
 SERVICE = "ported"
 TARGET = 8000
 PORTS_MIN, PORTS_MAX = 3, 8
 FIRST_NUMBER = 20000
-ANSWER_SECONDS_MAX = 15.0
+RESPONSE_TIMEOUT_SECONDS = 15.0
 """Who is answered late has lost nothing."""
-COMMAND_SECONDS_MAX = 120.0
+COMMAND_TIMEOUT_SECONDS = 120.0
 HOST_MODE_SHARE = 0.1
 _HEALTHY = ["CMD", "busybox", "wget", "-q", "-O", "/dev/null", f"http://127.0.0.1:{TARGET}/"]
 
@@ -57,7 +57,7 @@ class Port:
 
 
 class Datagrams:
-    """As `Load`, for a UDP port that sends back what it gets."""
+    """As `LoadGenerator`, for a UDP port that sends back what it gets."""
 
     def __init__(self, hosts: Sequence[str], port: int, *, rate: float) -> None:
         self.outcome = Outcome()
@@ -66,7 +66,7 @@ class Datagrams:
         self._enough = asyncio.Event()
 
     async def once(self) -> Outcome:
-        await asyncio.gather(*map(self._ask, self._hosts))
+        await asyncio.gather(*map(self._send_request, self._hosts))
         return self.outcome
 
     def start(self) -> None:
@@ -79,19 +79,19 @@ class Datagrams:
 
     async def _keep_asking(self, host: str) -> None:
         while not self._enough.is_set():
-            await self._ask(host)
+            await self._send_request(host)
             await asyncio.sleep(len(self._hosts) / self._rate)
 
-    async def _ask(self, host: str) -> None:
+    async def _send_request(self, host: str) -> None:
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[bytes] = loop.create_future()
+        response: asyncio.Future[bytes] = loop.create_future()
         transport, _ = await loop.create_datagram_endpoint(
-            lambda: _Answer(answer), remote_addr=(host, self._port)
+            lambda: _Answer(response), remote_addr=(host, self._port)
         )
         try:
             transport.sendto(b"?")
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                await answer
+            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
+                await response
         except (OSError, TimeoutError) as error:
             reason = str(error) or "no answer"
             self.outcome.failures[reason] += 1
@@ -103,8 +103,8 @@ class Datagrams:
 
 
 class _Answer(asyncio.DatagramProtocol):
-    def __init__(self, answer: asyncio.Future[bytes]) -> None:
-        self._answer = answer
+    def __init__(self, response: asyncio.Future[bytes]) -> None:
+        self._answer = response
 
     def datagram_received(self, data: bytes, _addr: object) -> None:
         if not self._answer.done():
@@ -124,7 +124,7 @@ class Changing:
     service_id: str
     rng: random.Random
     rate: float
-    ports: dict[Port, Load | Datagrams] = field(default_factory=dict)
+    ports: dict[Port, LoadGenerator | Datagrams] = field(default_factory=dict)
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     """By kind of port."""
     changes: Counter[str] = field(default_factory=Counter)
@@ -155,8 +155,8 @@ class Changing:
         self.longest_seconds = max(self.longest_seconds, monotonic() - began)
         if not replaces:
             self.replaced += len(before - self._tasks())
-        wanted = [*(port for port in paused if port not in removed), *added]
-        await asyncio.gather(*map(self._enter, wanted))
+        desired = [*(port for port in paused if port not in removed), *added]
+        await asyncio.gather(*map(self._enter, desired))
 
     async def end(self) -> None:
         await asyncio.gather(*map(self._leave, list(self.ports)))
@@ -182,12 +182,12 @@ class Changing:
     async def _leave(self, port: Port) -> None:
         self._note(port, await self.ports.pop(port).stop())
 
-    def _client(self, port: Port) -> Load | Datagrams:
+    def _client(self, port: Port) -> LoadGenerator | Datagrams:
         hosts = [node.address for node in self.lab.layout.nodes]
         if port.protocol == "udp":
             return Datagrams(hosts, port.number, rate=self.rate)
         urls = [f"http://{host}:{port.number}/" for host in hosts]
-        return Load(urls, rate=self.rate, timeout=ANSWER_SECONDS_MAX)
+        return LoadGenerator(urls, rate=self.rate, timeout=RESPONSE_TIMEOUT_SECONDS)
 
     def _note(self, port: Port, outcome: Outcome) -> None:
         kind = f"{port.protocol}, {port.mode}" + (", preserve" if port.source == "preserve" else "")
@@ -251,10 +251,10 @@ async def _command(lab: Lab, *words: str) -> None:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )
-    async with asyncio.timeout(COMMAND_SECONDS_MAX):
-        said, _ = await process.communicate()
+    async with asyncio.timeout(COMMAND_TIMEOUT_SECONDS):
+        output, _ = await process.communicate()
     if process.returncode:
-        raise RuntimeError(f"swarmlet {' '.join(words)}: {said.decode()}")
+        raise RuntimeError(f"swarmlet {' '.join(words)}: {output.decode()}")
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:

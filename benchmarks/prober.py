@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 ROUND_SECONDS = 0.25
-ANSWER_SECONDS_MAX = 1.0
+RESPONSE_TIMEOUT_SECONDS = 1.0
 TARGETS_FILE = "targets.json"
 
 
@@ -45,22 +45,22 @@ class Prober:
     async def probe(self, address: str, expected: "list[str]") -> None:
         began = time.monotonic()
         try:
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 reader, writer = await asyncio.open_connection(address, self.port)
                 try:
-                    said = (await reader.read(256)).decode().split()
+                    output = (await reader.read(256)).decode().split()
                 finally:
                     writer.close()
         except (OSError, TimeoutError) as error:
             self.results[address] = [began, str(error) or "timed out"]
             return
-        if not said:
+        if not output:
             self.results[address] = [began, "closed without an answer"]
             return
         # The targets may have changed while the question was on its way.
-        wrong = not set(said) & {*expected, *self.targets().get(address, [])}
+        wrong = not set(output) & {*expected, *self.targets().get(address, [])}
         if wrong:
-            self.strays.append(f"{address} is {expected}, but {said} answered")
+            self.strays.append(f"{address} is {expected}, but {output} answered")
         self.results[address] = [began, "somebody else answered" if wrong else ""]
 
     def save(self) -> None:
@@ -72,11 +72,11 @@ class Prober:
 async def main(port: int, directory: Path) -> None:
     who = f"{os.environ['SERVICE']} {os.environ['TASK']}\n".encode()
 
-    async def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def response(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(who)
         writer.close()
 
-    await asyncio.start_server(answer, "0.0.0.0", port, backlog=1024)
+    await asyncio.start_server(response, "0.0.0.0", port, backlog=1024)
     await Prober(port, directory, os.environ["TASK"]).run()
 
 

@@ -16,11 +16,11 @@ from benchmarks.harness import Board, Report, change, create, fresh_lab, run, se
 from swarmlet.api import pb
 from swarmlet.lab import example, processes
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load, Outcome
+from swarmlet.lab.loadgen import LoadGenerator, Outcome
 
 REPLICAS = 6
 PARALLELISM = 2
-UPDATE_SECONDS_MAX = 120.0
+UPDATE_TIMEOUT_SECONDS = 120.0
 
 
 class Rolling:
@@ -42,15 +42,17 @@ class Rolling:
 
     async def end(self) -> float:
         """Waits until all replicas are of the new version and the update is said to be completed."""
-        return await self._board.until(self._is_done, timeout=UPDATE_SECONDS_MAX)
+        return await self._board.until(self._is_done, timeout=UPDATE_TIMEOUT_SECONDS)
 
     async def half(self) -> float:
-        return await self._board.until(lambda: len(self._new()) >= REPLICAS // 2, timeout=UPDATE_SECONDS_MAX)
+        return await self._board.until(
+            lambda: len(self._new()) >= REPLICAS // 2, timeout=UPDATE_TIMEOUT_SECONDS
+        )
 
     def _new(self) -> list[pb.Task]:
-        wanted = [f"VERSION={self._version}"]
+        desired = [f"VERSION={self._version}"]
         tasks = self._board.running(self._service_id)
-        return [task for task in tasks if list(task.spec.container_spec.env) == wanted]
+        return [task for task in tasks if list(task.spec.container_spec.env) == desired]
 
     def _is_done(self) -> bool:
         service = self._board.services.get(self._service_id)
@@ -73,16 +75,16 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         await board.until(lambda: len(board.running(service_id)) == REPLICAS)
         rolling = Rolling(lab, board, service_id)
         seconds = []
-        async with Load(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
+        async with LoadGenerator(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
             for _ in range(options.updates):
                 began = await rolling.begin()
                 seconds.append(await rolling.end() - began)
         report.spread(f"update of {REPLICAS}, {PARALLELISM} at a time, 1 s monitor", seconds)
-        _tell(report, "in peace", load.outcome, options.rate)
+        _print_figures(report, "in peace", load.outcome, options.rate)
         if options.leader_kills:
             outcome, seconds = await _with_kills(lab, board, rolling, options)
             report.spread("update with the leader killed in its middle", seconds)
-            _tell(report, "leader killed", outcome, options.rate)
+            _print_figures(report, "leader killed", outcome, options.rate)
 
 
 async def _with_kills(
@@ -90,7 +92,7 @@ async def _with_kills(
 ) -> tuple[Outcome, list[float]]:
     seconds = []
     names = [node.name for node in lab.layout.nodes]
-    async with Load(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
+    async with LoadGenerator(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
         for _ in range(options.leader_kills):
             leader = await lab.leader()
             await board.listen_without(leader)
@@ -110,7 +112,7 @@ async def _with_kills(
     return load.outcome, seconds
 
 
-def _tell(report: Report, when: str, outcome: Outcome, rate: float) -> None:
+def _print_figures(report: Report, when: str, outcome: Outcome, rate: float) -> None:
     report.figure(f"requests at {rate:g}/s, {when}", outcome.total, at_least=1)
     report.figure(f"failed, {when}", outcome.failed, at_most=0)
     report.figure(f"latency p99, {when}", outcome.latency(0.99), unit="s")

@@ -16,7 +16,7 @@ from time import monotonic
 from uuid import uuid4
 
 from benchmarks.harness import (
-    CALL_SECONDS_MAX,
+    CALL_TIMEOUT_SECONDS,
     Board,
     Report,
     create,
@@ -31,12 +31,12 @@ from swarmlet.ca.root import RootCA
 from swarmlet.lab import example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab.loadgen import LoadGenerator
 
 MANAGERS = 3
 WORKERS = 5
 TASKS = 50
-ROTATION_SECONDS_MAX = 120.0
+ROTATION_TIMEOUT_SECONDS = 120.0
 
 Edit = Callable[[pb.CAConfig], None]
 
@@ -58,7 +58,7 @@ async def rotate(lab: Lab, edit: Edit) -> None:
     )
 
     async def call(client: NodeClient) -> None:
-        await told(client.control.UpdateCluster(request, timeout=CALL_SECONDS_MAX))
+        await told(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 
@@ -85,7 +85,7 @@ async def until_rotated(board: Board, before: str) -> float:
             and len({i.cert_issuer_public_key for i in infos}) == 1
         )
 
-    return await board.until(is_rotated, timeout=ROTATION_SECONDS_MAX)
+    return await board.until(is_rotated, timeout=ROTATION_TIMEOUT_SECONDS)
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
@@ -97,9 +97,9 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         tasks, known = {task.id for task in board.running(service_id)}, set(board.tasks)
         leader = await lab.leader()
         seconds = []
-        async with Load(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as peace:
+        async with LoadGenerator(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as peace:
             await asyncio.sleep(options.peace_seconds)
-        async with Load(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
+        async with LoadGenerator(web_urls(lab), rate=options.rate, keep_alive=options.keep_alive) as load:
             await asyncio.sleep(1.0)
             for number in range(options.rotations):
                 before = (await get_cluster(lab)).tls_info.trust_root

@@ -37,7 +37,7 @@ from swarmlet.lab.cluster import Lab
 from tests.engine.engine import IMAGE
 
 RATIO_MAX = 1.3
-COMMAND_SECONDS_MAX = 300.0
+COMMAND_TIMEOUT_SECONDS = 300.0
 # A shell as the first process ends at SIGTERM only where it says so.
 _SLEEP = ["sh", "-c", "trap 'exit 0' TERM; sleep 86400 & wait"]
 _LABEL = re.compile(r"node\.labels\.(\S+?)\s*==\s*(\S+)")
@@ -81,9 +81,9 @@ class Stack:
         (self._folder / "here.yml").write_text(yaml.safe_dump(_stand_ins(described)))
         for noun in ("network", "secret", "config"):
             there = (await self.swarmlet(noun, "ls", "--format", "{{.Name}}")).split()
-            for key, wanted in described.get(f"{noun}s", {}).items():
-                name = (wanted or {}).get("name", key)
-                if (wanted or {}).get("external") and name not in there:
+            for key, desired in described.get(f"{noun}s", {}).items():
+                name = (desired or {}).get("name", key)
+                if (desired or {}).get("external") and name not in there:
                     how = ["--driver", "overlay", name] if noun == "network" else [name, "stack.yml"]
                     await self.swarmlet(noun, "create", *how)
         labels = {"=".join(found) for found in _LABEL.findall(yaml.safe_dump(described, width=10_000))}
@@ -109,11 +109,11 @@ class Stack:
             env=self._environment,
         )
         try:
-            async with asyncio.timeout(COMMAND_SECONDS_MAX):
+            async with asyncio.timeout(COMMAND_TIMEOUT_SECONDS):
                 output, errors = await process.communicate()
         except TimeoutError:
             process.kill()
-            output, errors = b"", f"goes on after {COMMAND_SECONDS_MAX:g} s".encode()
+            output, errors = b"", f"goes on after {COMMAND_TIMEOUT_SECONDS:g} s".encode()
         if process.returncode:
             raise CommandFailed(f"swarmlet {' '.join(words)}: {(output + errors).decode()}")
         return output.decode()
@@ -145,12 +145,12 @@ def _stand_ins(stack: Mapping[str, Any]) -> dict[str, Any]:
 def _events(lab: Lab, since: float, until: float) -> list[Event]:
     """What the engines of all hosts tell of tasks' containers, in any order. Blocks."""
     found = []
-    wanted = {"type": ["container"], "event": ["start", "health_status", "die"], "label": [SERVICE_LABEL]}
+    desired = {"type": ["container"], "event": ["start", "health_status", "die"], "label": [SERVICE_LABEL]}
     for node in lab.layout.nodes:
         engine: Any = docker.APIClient(f"unix://{node.directory / 'docker.sock'}", version="auto")
         try:
             for event in engine.events(
-                since=f"{since:.6f}", until=f"{until:.6f}", filters=wanted, decode=True
+                since=f"{since:.6f}", until=f"{until:.6f}", filters=desired, decode=True
             ):
                 service = event["Actor"]["Attributes"][SERVICE_LABEL]
                 found.append(Event(event["timeNano"] / 1e9, event["Action"], event["Actor"]["ID"], service))

@@ -30,7 +30,7 @@ STATE_BYTES = 50 << 20
 RESTART_SECONDS_MAX = 10.0
 JOIN_SECONDS_MAX = 15.0
 LATE_SECONDS_MAX = 0.05
-ANSWER_SECONDS_MAX = 120.0
+RESPONSE_TIMEOUT_SECONDS = 120.0
 LINE_BYTES_MAX = 64 << 20
 BUCKETS_MS = (1, 2, 5, 10, 20, 50, 100)
 
@@ -68,21 +68,21 @@ class MemberProcess:
         await self._answer()
         return began
 
-    async def ask(self, do: str, **what: object) -> dict[str, Any]:
+    async def send_request(self, do: str, **what: object) -> dict[str, Any]:
         assert self._process is not None and self._process.stdin is not None
         self._process.stdin.write(json.dumps({"do": do, **what}).encode() + b"\n")
         return await self._answer()
 
     async def _answer(self) -> dict[str, Any]:
         assert self._process is not None and self._process.stdout is not None
-        async with asyncio.timeout(ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
             while line := await self._process.stdout.readline():
                 if not line.startswith(b"{"):
                     continue
-                answer: dict[str, Any] = json.loads(line)
-                if "error" in answer:
-                    raise RuntimeError(f"{self.name}: {answer['error']}")
-                return answer
+                response: dict[str, Any] = json.loads(line)
+                if "error" in response:
+                    raise RuntimeError(f"{self.name}: {response['error']}")
+                return response
         raise RuntimeError(f"{self.name} ended; see {self.directory / 'log'}")
 
     async def stop(self) -> None:
@@ -114,69 +114,69 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         first, *others, new = members
         count = options.bytes // options.object_bytes
         await first.start(first=True)
-        await first.ask("serve")
+        await first.send_request("serve")
         for other in others:
             await other.start()
-            await first.ask("add", name=other.name, address=other.address)
-        await first.ask("fill", count=count, size=options.object_bytes)
+            await first.send_request("add", name=other.name, address=other.address)
+        await first.send_request("fill", count=count, size=options.object_bytes)
         group = [first, *others]
         await caught_up(group)
         leader = await leader_of(group)
-        terms = [(await leader.ask("status"))["term"]]
-        await leader.ask("trickle", on=True)
+        terms = [(await leader.send_request("status"))["term"]]
+        await leader.send_request("trickle", on=True)
         await lateness(group)
 
-        await asyncio.gather(*(member.ask("fold") for member in group))
+        await asyncio.gather(*(member.send_request("fold") for member in group))
         judge(report, "snapshot and compaction, all at once", await lateness(group))
 
         began = monotonic()
         await new.start()
-        await leader.ask("add", name=new.name, address=new.address)
+        await leader.send_request("add", name=new.name, address=new.address)
         await caught_up([leader, new])
         report.figure("a new manager caught up", monotonic() - began, unit="s", at_most=JOIN_SECONDS_MAX)
-        report.figure("its objects", (await new.ask("status"))["objects"], at_least=count)
+        report.figure("its objects", (await new.send_request("status"))["objects"], at_least=count)
         judge(report, "sending it to a new manager", await lateness(group))
         judge(report, "taking it up on the new manager", await lateness([new]))
         group.append(new)
 
         away = next(member for member in group if member is not leader and member is not first)
         await away.stop()
-        await leader.ask("change", count=count // 2)
+        await leader.send_request("change", count=count // 2)
         still_there = [member for member in group if member is not away]
-        await asyncio.gather(*(member.ask("fold") for member in still_there))
+        await asyncio.gather(*(member.send_request("fold") for member in still_there))
         await lateness(still_there)
         await away.start()
-        await away.ask("lateness")
+        await away.send_request("lateness")
         await caught_up([leader, away])
         judge(report, "sending it to one that was away", await lateness(still_there))
         judge(report, "taking it up over an old state", await lateness([away]))
-        terms.append((await leader.ask("status"))["term"])
+        terms.append((await leader.send_request("status"))["term"])
         report.figure("elections meanwhile", terms[1] - terms[0], at_most=0)
 
-        await leader.ask("trickle", on=False)
+        await leader.send_request("trickle", on=False)
         await asyncio.gather(*(member.stop() for member in group))
         began = monotonic()
         await asyncio.gather(*(member.start() for member in group))
-        await asyncio.gather(*(member.ask("serve") for member in group))
+        await asyncio.gather(*(member.send_request("serve") for member in group))
         report.figure("restart of all to serving", monotonic() - began, unit="s", at_most=RESTART_SECONDS_MAX)
 
 
 async def leader_of(group: list[MemberProcess]) -> MemberProcess:
     while True:
         for member in group:
-            if (await member.ask("status"))["leads"]:
+            if (await member.send_request("status"))["leads"]:
                 return member
         await asyncio.sleep(0.1)
 
 
 async def caught_up(group: list[MemberProcess]) -> None:
     """Returns once all have what the one that is furthest has now."""
-    applied = max([(await member.ask("status"))["applied"] for member in group])
-    await asyncio.gather(*(member.ask("wait", applied=applied) for member in group))
+    applied = max([(await member.send_request("status"))["applied"] for member in group])
+    await asyncio.gather(*(member.send_request("wait", applied=applied) for member in group))
 
 
 async def lateness(group: list[MemberProcess]) -> dict[str, dict[str, list[float]]]:
-    return {member.name: await member.ask("lateness") for member in group}
+    return {member.name: await member.send_request("lateness") for member in group}
 
 
 def judge(report: Report, what: str, found: dict[str, dict[str, list[float]]]) -> None:

@@ -19,14 +19,14 @@ from benchmarks import drained_server
 from benchmarks.datapath import dockers_container
 from benchmarks.harness import Report, run
 from benchmarks.mesh_clients import asking
-from benchmarks.mesh_updates import FEWER, PHASE_SECONDS_MAX, TARGET
+from benchmarks.mesh_updates import FEWER, PHASE_TIMEOUT_SECONDS, TARGET
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from benchmarks.peers.swarm import Host, Swarm, fresh_swarm
 from benchmarks.rolling import PARALLELISM, REPLICAS
 from tests.engine.engine import root_file_system
 
 RESOLVER = "127.0.0.11"
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _NS = 10**9
 
 
@@ -49,11 +49,11 @@ class Web:
 
     async def settle(self, *, without: Host | None = None) -> None:
         """As many tasks run as should, of the newest version, and no other does."""
-        async with asyncio.timeout(PHASE_SECONDS_MAX):
+        async with asyncio.timeout(PHASE_TIMEOUT_SECONDS):
             while True:
                 if await self._is_settled(without):
                     return
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
 
     async def _is_settled(self, without: Host | None) -> bool:
         tasks = [
@@ -62,11 +62,11 @@ class Web:
             if task["ServiceID"] == self._id and task["Status"]["State"] == "running"
         ]
         node = await self._node(without) if without is not None else {"ID": ""}
-        wanted = f"VERSION={self._version}"
+        desired = f"VERSION={self._version}"
         return len(tasks) == self._replicas and all(
             task["DesiredState"] == "running"
             and task["NodeID"] != node["ID"]
-            and wanted in task["Spec"]["ContainerSpec"]["Env"]
+            and desired in task["Spec"]["ContainerSpec"]["Env"]
             for task in tasks
         )
 

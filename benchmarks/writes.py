@@ -22,7 +22,7 @@ from time import perf_counter
 
 import uvloop
 
-from benchmarks.harness import CALL_SECONDS_MAX, Report, fresh_lab, run
+from benchmarks.harness import CALL_TIMEOUT_SECONDS, Report, fresh_lab, run
 from benchmarks.peers.etcd import fresh_etcd
 from benchmarks.peers.swarm import fresh_swarm
 from swarmlet.api import pb
@@ -94,7 +94,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
                 await asyncio.sleep(SETTLE_SECONDS)
                 await _turn(systems[system], case, names, turns[case, system])
     for case in CASES:
-        _tell(report, case, turns[case, OURS], turns[case, case.beside])
+        _print_figures(report, case, turns[case, OURS], turns[case, case.beside])
 
 
 async def _swarmlet(stack: AsyncExitStack) -> Write:
@@ -108,7 +108,9 @@ async def _swarmlet(stack: AsyncExitStack) -> Write:
         request = pb.CreateConfigRequest(operation_id=name, spec=pb.ConfigSpec(name=name, data=data))
         reader, writer = free.pop() if free else await asyncio.open_unix_connection(path)
         payload = request.SerializeToString()
-        writer.write(frames.request_frame(1, CREATE_CONFIG, payload, timeout=CALL_SECONDS_MAX, metadata=()))
+        writer.write(
+            frames.request_frame(1, CREATE_CONFIG, payload, timeout=CALL_TIMEOUT_SECONDS, metadata=())
+        )
         splitter = frames.Splitter()
         while not (responses := list(splitter.feed(await reader.read(1 << 16)))):
             if reader.at_eof():
@@ -148,7 +150,7 @@ async def _turn(write: Write, case: Case, names: Iterator[str], turns: Turns) ->
     turns.per_second.append(case.writes / (perf_counter() - began))
 
 
-def _tell(report: Report, case: Case, ours: Turns, theirs: Turns) -> None:
+def _print_figures(report: Report, case: Case, ours: Turns, theirs: Turns) -> None:
     is_target = case.beside == DOCKER
     for system, turns in ((OURS, ours), (case.beside, theirs)):
         report.figure(f"{case}: {system}", turns.rate, unit="/s")

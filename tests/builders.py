@@ -19,7 +19,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.ids import ID_LENGTH
 from swarmlet.store.store import Store
 from swarmlet.store.tables import StoredObject, wrap
-from swarmlet.store.time_slicer import Pacer, R
+from swarmlet.store.time_slicer import R, TimeSlicer
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 GIB = 1 << 30
@@ -187,7 +187,7 @@ class InterleavingProposer(LocalProposer):
             return self.apply(data)
 
 
-class AtOnce(Pacer):
+class AtOnce(TimeSlicer):
     """There is nobody else to leave the processor to."""
 
     async def run(self, compute: Callable[[], R]) -> R:

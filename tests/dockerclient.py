@@ -58,8 +58,8 @@ class Recorder:
             return web.json_response(self.services[rest[0]], headers=headers)
         known = self._known(noun)
         if not rest:
-            wanted = json.loads(request.query.get("filters", "{}"))
-            return web.json_response([k for k in known if "label" not in wanted], headers=headers)
+            desired = json.loads(request.query.get("filters", "{}"))
+            return web.json_response([k for k in known if "label" not in desired], headers=headers)
         found = [k for k in known if k["Name"] == rest[0]]
         if not found:
             return web.json_response({"message": f"{rest[0]} not found"}, status=404, headers=headers)
@@ -105,8 +105,8 @@ def client_version() -> int:
 
 def flags_of(*command: str) -> set[str]:
     """The long flags that `docker COMMAND --help` lists; none where there is no such command."""
-    said = docker_says(*command, "--help")
+    output = docker_says(*command, "--help")
     # Of an unknown command the client shows the help of the noun above it.
-    if f"docker {' '.join(command)}" not in said:
+    if f"docker {' '.join(command)}" not in output:
         return set()
-    return set(re.findall(r"^ +(?:-\w, )?(--[\w-]+)(?= |$)", said, re.MULTILINE))
+    return set(re.findall(r"^ +(?:-\w, )?(--[\w-]+)(?= |$)", output, re.MULTILINE))

@@ -69,11 +69,11 @@ class Request(BaseHTTPRequestHandler):
             if not engine.oldest <= version <= engine.newest:
                 self.refuse(400, engine.words_on(version))
                 return
-        answer = engine.answers.get(f"{self.command} {self.route}")
-        if answer is None:
+        response = engine.answers.get(f"{self.command} {self.route}")
+        if response is None:
             self.refuse(404, "page not found")
         else:
-            answer(self)
+            response(self)
 
     do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _answer  # noqa: N815
 

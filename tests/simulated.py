@@ -300,7 +300,7 @@ class NoProxy:
     def errors(self) -> Sequence[str]:
         return []
 
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         return pb.NetworkReport()
 
     async def close(self) -> None:

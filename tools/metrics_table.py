@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from swarmlet.node.metrics.catalogue import By, Metric, all_metrics
+from swarmlet.node.metrics.catalogue import Metric, Scope, all_metrics
 
 DOCUMENT = Path(__file__).parents[1] / "docs" / "metrics.md"
 BEGIN, END = "<!-- python -m tools.metrics_table -->\n", "<!-- end -->\n"
@@ -13,10 +13,10 @@ BEGIN, END = "<!-- python -m tools.metrics_table -->\n", "<!-- end -->\n"
 def document() -> str:
     """The page as it should be: what is between the marks is made anew."""
     before, _, rest = DOCUMENT.read_text().partition(BEGIN)
-    return before + BEGIN + "".join(map(_section, By)) + "\n" + END + rest.partition(END)[2]
+    return before + BEGIN + "".join(map(_section, Scope)) + "\n" + END + rest.partition(END)[2]
 
 
-def _section(by: By) -> str:
+def _section(by: Scope) -> str:
     rows = [_row(metric) for metric in all_metrics() if metric.by is by]
     return f"\n**From {by.value}**\n\n| metric | type | |\n|---|---|---|\n" + "".join(rows)
 

@@ -198,8 +198,8 @@ def document() -> str:
             noun = path.split()[0]
             parts.append(f"## {noun}\n")
         parts.append("\n".join([f"**`{path}`**", "", *_command(path, flags.split())]) + "\n")
-    wanted, here = set(deploy_keys(DEPLOY)), deploy_keys_here()
-    keys = [*_line("as in Docker", wanted & here), *_line("not yet", wanted - here)]
+    desired, here = set(deploy_keys(DEPLOY)), deploy_keys_here()
+    keys = [*_line("as in Docker", desired & here), *_line("not yet", desired - here)]
     parts.append("\n".join(["## `deploy` in Compose files\n", *keys]) + "\n")
     return "\n".join(parts)
 

@@ -14,7 +14,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
-from swarmlet.cli.commandtree import Described, described_commands
+from swarmlet.cli.commandtree import CommandInfo, command_infos
 
 ELSEWHERE = {
     "index.md": "README.md",
@@ -54,10 +54,10 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return re.sub(r"\]\(([^)#:]+)(#[^)]*)?\)", lead, markdown)
 
 
-def _by_page() -> dict[str, list[Described]]:
+def _by_page() -> dict[str, list[CommandInfo]]:
     """The program, and every noun with what is below it."""
-    pages: dict[str, list[Described]] = {}
-    for command in described_commands():
+    pages: dict[str, list[CommandInfo]] = {}
+    for command in command_infos():
         pages.setdefault(" ".join(command.path.split()[:2]), []).append(command)
     return pages
 
@@ -66,7 +66,7 @@ def _file(path: str) -> str:
     return f"{path.replace(' ', '-')}.md"
 
 
-def _lines(command: Described) -> Iterator[str]:
+def _lines(command: CommandInfo) -> Iterator[str]:
     yield f"{'#' * min(command.path.count(' '), 2) or '#'} {command.path}\n"
     yield f"{_text(command.summary)}\n"
     yield f"```text\n{command.path} {command.usage}".rstrip() + "\n```\n"

@@ -19,8 +19,8 @@ import grpc.aio
 
 from benchmarks.peers.swarm import PeerMissing
 
-START_SECONDS_MAX = 30.0
-_LOOK_SECONDS = 0.1
+START_TIMEOUT_SECONDS = 30.0
+_POLL_SECONDS = 0.1
 _PORT_BASE = 23790
 
 
@@ -68,12 +68,12 @@ class Etcd:
             await asyncio.to_thread(process.wait)
 
     async def _elected(self) -> str:
-        async with asyncio.timeout(START_SECONDS_MAX):
+        async with asyncio.timeout(START_TIMEOUT_SECONDS):
             while True:
                 leader = await self._leader()
                 if leader is not None:
                     return leader
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
 
     async def _leader(self) -> str | None:
         """The client URL of the member that leads."""

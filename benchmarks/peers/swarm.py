@@ -22,12 +22,11 @@ from typing import Any
 import aiohttp
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts, processes
-from swarmlet.lab import rootfs as roots
+from swarmlet.lab import hosts, processes, rootfs
 
-ENGINE_SECONDS_MAX = 60.0
-CALL_SECONDS_MAX = 30.0
-_LOOK_SECONDS = 0.05
+ENGINE_TIMEOUT_SECONDS = 60.0
+CALL_TIMEOUT_SECONDS = 30.0
+_POLL_SECONDS = 0.05
 _API = "http://engine"
 
 
@@ -109,7 +108,7 @@ class Swarm:
                 self._switch,
                 os.environ,
                 log=log,
-                root=self._root and roots.prepare(self._root),
+                root=self._root and rootfs.prepare(self._root),
             )
         except SwarmletError as error:
             raise PeerMissing(error.message) from error
@@ -117,7 +116,7 @@ class Swarm:
             host.forget_network()
         host.session = aiohttp.ClientSession(
             connector=aiohttp.UnixConnector(str(host.machine.engine_socket), limit=0),
-            timeout=aiohttp.ClientTimeout(total=CALL_SECONDS_MAX),
+            timeout=aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS),
         )
 
     async def kill(self, host: Host) -> None:
@@ -159,11 +158,11 @@ class Swarm:
 
     async def wait_whole(self) -> None:
         """Returns when all managers are reachable and one leads."""
-        async with asyncio.timeout(ENGINE_SECONDS_MAX):
+        async with asyncio.timeout(ENGINE_TIMEOUT_SECONDS):
             while True:
                 if await self._is_whole():
                     return
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
 
     async def _is_whole(self) -> bool:
         with contextlib.suppress(Refused, aiohttp.ClientError, TimeoutError):

@@ -15,14 +15,14 @@ from datetime import datetime
 import structlog
 
 from swarmlet import __version__
-from swarmlet.agent.diagnostics import Examinations
+from swarmlet.agent.diagnostics import NetworkDiagnostics
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
 from swarmlet.agent.readiness import NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
-from swarmlet.agent.request_handler import CallServer
+from swarmlet.agent.request_handler import RequestHandler
 from swarmlet.agent.stats import UsageMeter, usages
-from swarmlet.agent.task_store import TableMemory, TaskJournal
+from swarmlet.agent.task_store import TableMemory, TaskStore
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable
@@ -30,7 +30,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.grpc_streams import raise_if_cancelled
-from swarmlet.util.task_set import Background, cancel, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, cancel, first_of, to_the_end
 
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
@@ -62,11 +62,11 @@ class Agent:
         rng: random.Random,
         boot_id: str,
         address: str,
-        journal: TaskJournal,
+        journal: TaskStore,
         tables: TableMemory | None = None,
         on_session: Callable[[pb.SessionInfo], None] | None = None,
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
-        guests: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
+        standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
@@ -87,7 +87,7 @@ class Agent:
         self._now = now
         self._on_session = on_session
         self._tls_info = tls_info
-        self._guests = guests
+        self._guests = standalone_containers
         self._reporter = Reporter()
         self._worker = Worker(
             runtime=runtime,
@@ -274,11 +274,11 @@ class Agent:
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:
         publisher = LogPublisher(self._node_id, self._link, self._worker)
-        examinations = Examinations(
+        examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )
-        calls = CallServer(self._node_id, self._link, self._runtime, self._worker)
-        confirming = Background()
+        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker)
+        confirming = TaskSet()
         parts = pb.Assignments()
         try:
             while True:

@@ -14,18 +14,18 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.proxy.port_probes import probe_host_ports
 from swarmlet.network.table import ServiceProxy
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 AT_ONCE_MAX = 4
 OF_PORTS_AT_ONCE_MAX = 200
 """For one service's published ports: every command that waits for a service has them examined."""
-SECONDS_MAX = 15.0
+TIMEOUT_SECONDS = 15.0
 """For one report; what takes longer is reported as such."""
 
 log = structlog.get_logger(__name__)
 
 
-class Examinations:
+class NetworkDiagnostics:
     def __init__(
         self,
         link: ManagerLink,
@@ -41,7 +41,7 @@ class Examinations:
         self._now = now
         self._worker = worker
         self._address = address
-        self._of_networks, self._of_ports = Background(), Background()
+        self._of_networks, self._of_ports = TaskSet(), TaskSet()
 
     def begin(self, examination: pb.NetworkExamination) -> None:
         """Examines and reports in the background. With too many at once, logs a warning and does nothing."""
@@ -51,12 +51,12 @@ class Examinations:
         if len(under_way.tasks) >= most:
             log.warning("refused to examine the networks: too many examinations at once")
             return
-        under_way.begin(self._examine(examination))
+        under_way.begin(self._diagnose(examination))
 
     async def close(self) -> None:
         await cancel(*self._of_networks.tasks, *self._of_ports.tasks)
 
-    async def _examine(self, examination: pb.NetworkExamination) -> None:
+    async def _diagnose(self, examination: pb.NetworkExamination) -> None:
         began = self._now()
         report = await self._seen(examination)
         report.examination_id = examination.id
@@ -70,14 +70,16 @@ class Examinations:
 
     async def _seen(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         try:
-            async with asyncio.timeout(SECONDS_MAX):
-                report = await self._network.examine(examination)
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                report = await self._network.diagnose(examination)
                 if report.asked_ports:
                     ports = self._worker.host_ports()
                     report.ports.extend(await probe_host_ports(ports, examination.service_id, self._address))
                 return report
         except TimeoutError:
-            return pb.NetworkReport(errors=[f"examining the networks took longer than {SECONDS_MAX:.0f} s"])
+            return pb.NetworkReport(
+                errors=[f"examining the networks took longer than {TIMEOUT_SECONDS:.0f} s"]
+            )
         except Exception as error:
             log.exception("cannot examine the networks")
             return pb.NetworkReport(errors=[f"cannot examine the networks: {error}"])

@@ -15,7 +15,7 @@ from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, from_code
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
 from swarmlet.transport.grpc_streams import raise_if_cancelled
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 _State = grpc.ChannelConnectivity
 
@@ -34,7 +34,7 @@ class GrpcSession:
     transport = pb.SESSION_TRANSPORT_UNSPECIFIED
 
     def __init__(
-        self, channel: grpc.aio.Channel, learn: Callable[[pb.SessionInfo], None], closing: Background
+        self, channel: grpc.aio.Channel, learn: Callable[[pb.SessionInfo], None], closing: TaskSet
     ) -> None:
         """`closing` is where the channel is closed."""
         self._channel = channel

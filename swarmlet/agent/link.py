@@ -35,7 +35,7 @@ class ManagerLink(Protocol):
         """Sends the report of an examination to the manager of the present session. Raises SwarmletError."""
 
     async def answer(
-        self, answers: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
+        self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
         """Answers a call from the manager of the present session; `take` is called with the caller's input.
 

@@ -27,8 +27,8 @@ from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.ca.root import MANAGER_NAME
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import CONNECT_SECONDS, speaks
-from swarmlet.transport.grpc_streams import End, beside, sending
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.transport.grpc_streams import CallStatus, beside, sending
+from swarmlet.util.task_set import TaskSet, cancel
 
 _Connection = GrpcSession | StreamSession
 
@@ -38,7 +38,7 @@ Dial = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[asyncio.Ba
 REPORT_SECONDS = 10.0
 HANDSHAKE_SECONDS = 5.0
 """How long connecting for a stream may take; doubled after each timeout."""
-HANDSHAKE_SECONDS_MAX = 80.0
+HANDSHAKE_TIMEOUT_SECONDS = 80.0
 """For when thousands of agents call a manager at once: those that give up early waste its work."""
 UNREACHABLE_SECONDS = 10.0
 """How long gRPC is used for a manager that did not answer: it may be that only the other port is closed."""
@@ -52,7 +52,7 @@ STANDBY_SECONDS_MAX = 30.0
 log = structlog.get_logger(__name__)
 
 
-class LeaderLink:
+class ManagerClient:
     """Implements `link.ManagerLink`."""
 
     def __init__(
@@ -98,7 +98,7 @@ class LeaderLink:
         self._channels: list[grpc.aio.Channel] = []
         """For calls beside the session; new ones use the last, which was made at this time of the loop:"""
         self._channel_made_at = 0.0
-        self._closing = Background()
+        self._closing = TaskSet()
 
     @property
     def addresses(self) -> Sequence[str]:
@@ -128,7 +128,7 @@ class LeaderLink:
             raise translate(error) from error
 
     async def answer(
-        self, answers: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
+        self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
         call = self._dispatcher().Answer(wait_for_ready=True)
 
@@ -136,7 +136,7 @@ class LeaderLink:
             async for message in call:
                 await take(message)
 
-        async with sending(call, answers), beside(call, listen()):
+        async with sending(call, responses), beside(call, listen()):
             await _until_ended(call)
 
     def _dispatcher(self) -> Any:
@@ -245,12 +245,12 @@ class LeaderLink:
         if self._dial is None or self._unreachable_until.pop(address, 0.0) > loop.time():
             return None
         session = StreamSession(self._learn)
-        patience_seconds = self._handshake_seconds.pop(address, HANDSHAKE_SECONDS)
+        timeout_seconds = self._handshake_seconds.pop(address, HANDSHAKE_SECONDS)
         try:
-            async with asyncio.timeout(patience_seconds):
+            async with asyncio.timeout(timeout_seconds):
                 transport = await self._dial(MANAGER_NAME, address, lambda: session)
         except TimeoutError:
-            self._handshake_seconds[address] = min(2 * patience_seconds, HANDSHAKE_SECONDS_MAX)
+            self._handshake_seconds[address] = min(2 * timeout_seconds, HANDSHAKE_TIMEOUT_SECONDS)
             raise Unavailable(f"the manager at {address} is too busy") from None
         except OSError as error:
             if error.errno == errno.EHOSTUNREACH:
@@ -327,15 +327,15 @@ class _Standby:
         else:
             connection.abort()
 
-    async def run(self, managers: Callable[[], Collection[str]], present: str) -> None:
+    async def run(self, managers: Callable[[], Collection[str]], current: str) -> None:
         """Keeps a connection to every manager but the present one, until it is cancelled."""
         while True:
             await asyncio.sleep(self._rng.uniform(STANDBY_SECONDS_MIN, STANDBY_SECONDS_MAX))
-            wanted = [address for address in managers() if address != present]
+            desired = [address for address in managers() if address != current]
             for address, connection in list(self._connections.items()):
-                if address not in wanted or not connection.is_open:
+                if address not in desired or not connection.is_open:
                     self._connections.pop(address).abort()
-            missing = [address for address in wanted if address not in self._connections]
+            missing = [address for address in desired if address not in self._connections]
             if missing:
                 await self._add(self._rng.choice(missing))
 
@@ -356,7 +356,7 @@ class _Standby:
 
 async def _until_ended(call: Any) -> None:
     """Returns when the other side has ended the call, or raises why. Works also while nothing reads it."""
-    end = End(call)
+    end = CallStatus(call)
     await call.code()
     if error := await end.error():
         raise translate(error) from error

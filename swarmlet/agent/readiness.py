@@ -15,14 +15,14 @@ from swarmlet.api.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.runtime.base import Runtime
 from swarmlet.util.task_set import cancel
 
-PATIENCE_SECONDS = 2.0
+TIMEOUT_SECONDS = 2.0
 """How long calls wait for an answer of the runtime; one that comes later is used by the next call."""
 AWAY_SECONDS = 10.0
 """How long a runtime may be away before the node counts as not ready."""
 HUNG_SECONDS = 60.0
 """How long the runtime may take for one answer before the node counts as not ready."""
-TELL_SECONDS = 3.0
-TELL_AGAIN_SECONDS = 10.0
+REPORT_SECONDS = 3.0
+REPORT_AGAIN_SECONDS = 10.0
 """Until the reason is repeated: another manager may lead, or have marked the node down for another one."""
 
 log = structlog.get_logger(__name__)
@@ -42,11 +42,11 @@ class Readiness:
         """Why the runtime does not answer; empty while it does."""
         self.obstacle = ""
         """Another reason why the node is not ready, set by its owner."""
-        self._asking: asyncio.Task[pb.NodeDescription] | None = None
-        self._asked_at = 0.0
+        self._requesting: asyncio.Task[pb.NodeDescription] | None = None
+        self._requested_at = 0.0
         self._away_since: float | None = None
-        self._told = ""
-        self._told_at = 0.0
+        self._reported = ""
+        self._reported_at = 0.0
 
     async def describe(self) -> pb.NodeDescription | None:
         """The runtime's description of the node; None while it is slow or briefly away. Raises NotReady."""
@@ -54,38 +54,38 @@ class Readiness:
             self.reason = self.obstacle
             raise NotReady(self.reason)
         loop = asyncio.get_running_loop()
-        if self._asking is None:
-            self._asking = asyncio.create_task(self._runtime.describe())
-            self._asked_at = loop.time()
+        if self._requesting is None:
+            self._requesting = asyncio.create_task(self._runtime.describe())
+            self._requested_at = loop.time()
         # Counted from the question, not from each call: a node that looks for a new leader has only a few
         # seconds for all of its attempts.
-        await asyncio.wait([self._asking], timeout=self._asked_at + PATIENCE_SECONDS - loop.time())
-        if not self._asking.done():
-            if loop.time() - self._asked_at < HUNG_SECONDS:
+        await asyncio.wait([self._requesting], timeout=self._requested_at + TIMEOUT_SECONDS - loop.time())
+        if not self._requesting.done():
+            if loop.time() - self._requested_at < HUNG_SECONDS:
                 return None
             self._wrong(f"the runtime ({self._runtime.name}) has not answered for {HUNG_SECONDS:.0f} s")
             raise NotReady(self.reason)
-        asked, self._asking = self._asking, None
+        requested, self._requesting = self._requesting, None
         try:
-            description = asked.result()
+            description = requested.result()
         except Exception as error:
             self._wrong(str(error))
-            self._away_since = self._asked_at if self._away_since is None else self._away_since
+            self._away_since = self._requested_at if self._away_since is None else self._away_since
             if loop.time() - self._away_since < AWAY_SECONDS:
                 return None
             raise NotReady(self.reason) from error
         if self.reason:
             log.info("the runtime answers again", runtime=self._runtime.name)
-        self.reason, self._told, self._away_since = "", "", None
+        self.reason, self._reported, self._away_since = "", "", None
         return description
 
     async def tell(self) -> None:
         """Tells the managers the reason. Raises NotFound if this node is not part of the swarm."""
         now = asyncio.get_running_loop().time()
-        if self.reason == self._told and now - self._told_at < TELL_AGAIN_SECONDS:
+        if self.reason == self._reported and now - self._reported_at < REPORT_AGAIN_SECONDS:
             return
         try:
-            async with asyncio.timeout(TELL_SECONDS), self._link.session() as session:
+            async with asyncio.timeout(REPORT_SECONDS), self._link.session() as session:
                 await session.send(pb.AgentMessage(not_ready=pb.NotReady(reason=self.reason)))
                 async for _ in session:
                     pass
@@ -94,10 +94,10 @@ class Readiness:
         except (SwarmletError, TimeoutError) as error:
             log.debug("could not tell the managers that this node is not ready", error=repr(error))
             return
-        self._told, self._told_at = self.reason, now
+        self._reported, self._reported_at = self.reason, now
 
     async def close(self) -> None:
-        await cancel(self._asking)
+        await cancel(self._requesting)
 
     def _wrong(self, reason: str) -> None:
         if reason != self.reason:

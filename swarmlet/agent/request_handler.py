@@ -18,7 +18,7 @@ from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.runtime.base import Execution, Runtime, TaskFailed
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 AT_ONCE_MAX = 64
 
@@ -37,14 +37,14 @@ class _Work:
             yield await self.inputs.get()
 
 
-class CallServer:
+class RequestHandler:
     def __init__(self, node_id: str, link: ManagerLink, runtime: Runtime, worker: Worker) -> None:
         self._node_id = node_id
         self._link = link
         self._runtime = runtime
         self._worker = worker
         self._under_way: dict[str, asyncio.Task[None]] = {}
-        self._closing = Background()
+        self._closing = TaskSet()
 
     def begin(self, call: pb.AgentCall) -> None:
         """Begins a call, or ends it if the message says close."""
@@ -66,9 +66,9 @@ class CallServer:
             elif work.call.HasField("volume"):
                 await work.inputs.put(message)
 
-        answers = self._answers(work)
+        responses = self._responses(work)
         try:
-            await self._link.answer(answers, take)
+            await self._link.answer(responses, take)
         except SwarmletError as error:
             # The caller has gone, or the session has ended.
             log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
@@ -77,23 +77,23 @@ class CallServer:
             if work.execution is not None:
                 await self._closing.see_through(work.execution.close())
             elif work.call.HasField("volume"):
-                await self._closing.see_through(answers.aclose())
+                await self._closing.see_through(responses.aclose())
 
-    async def _answers(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+    async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
         try:
             if len(self._under_way) > AT_ONCE_MAX:
                 raise Unavailable("too many calls at once")
-            async with aclosing(self._answers_of(work)) as answers:
-                async for answer in answers:
-                    answer.call_id = work.call.id
-                    yield answer
+            async with aclosing(self._responses_of(work)) as responses:
+                async for response in responses:
+                    response.call_id = work.call.id
+                    yield response
         except (SwarmletError, TaskFailed) as error:
             yield pb.AgentAnswer(call_id=work.call.id, refusal=str(error))
         except Exception as error:
             log.exception("a manager's call failed", call=work.call.WhichOneof("call"))
             yield pb.AgentAnswer(call_id=work.call.id, refusal=f"it failed: {error!r}")
 
-    async def _answers_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+    async def _responses_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
         match work.call.WhichOneof("call"):
             case "exec":
                 async for output in self._execute(work):
@@ -111,25 +111,25 @@ class CallServer:
             case "prune":
                 yield pb.AgentAnswer(pruned=await self._runtime.prune(work.call.prune))
             case "volume":
-                async with aclosing(self._runtime.volume_call(work.call.volume, work.queued())) as answers:
-                    async for answer in answers:
-                        yield pb.AgentAnswer(volume=answer)
+                async with aclosing(self._runtime.volume_call(work.call.volume, work.queued())) as responses:
+                    async for response in responses:
+                        yield pb.AgentAnswer(volume=response)
             case _:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
 
     async def _execute(self, work: _Work) -> AsyncGenerator[pb.ExecOutput, None]:
-        asked = work.call.exec
-        machine = self._worker.machine(asked.task_id)
+        requested = work.call.exec
+        machine = self._worker.machine(requested.task_id)
         if machine is None:
-            raise FailedPrecondition(f"task {asked.task_id} is not on the node any more")
-        started = pb.ExecStarted(task_id=asked.task_id, node_id=self._node_id)
+            raise FailedPrecondition(f"task {requested.task_id} is not on the node any more")
+        started = pb.ExecStarted(task_id=requested.task_id, node_id=self._node_id)
         try:
-            if asked.spec.detach:
-                await machine.controller.execute_detached(asked.spec)
+            if requested.spec.detach:
+                await machine.controller.execute_detached(requested.spec)
                 yield pb.ExecOutput(started=started)
                 yield pb.ExecOutput(exit_code=0)
                 return
-            work.execution = execution = await machine.controller.execute(asked.spec)
+            work.execution = execution = await machine.controller.execute(requested.spec)
         except TaskFailed as error:
             if error.exit_code is None:
                 raise

@@ -26,14 +26,14 @@ _Seen = tuple[float, Usage]
 """The loop's time of a measurement, and its result."""
 
 
-async def measured(worker: Worker, asked: pb.StatsCall) -> AsyncGenerator[list[pb.TaskStats], None]:
+async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[list[pb.TaskStats], None]:
     """Yields the usage of the requested tasks that run here, after 1 s; with follow, every second."""
     before: dict[str, _Seen] = {}
     while True:
-        found = await _look_at([m for m in worker.machines() if _is_asked_for(m.task, asked)])
+        found = await _look_at([m for m in worker.machines() if _is_requested(m.task, requested)])
         if before or not found:
             yield [_stats(task, look, before.get(task_id)) for task_id, (task, look) in found.items()]
-            if not asked.follow:
+            if not requested.follow:
                 return
         before = {task_id: look for task_id, (_, look) in found.items()}
         await asyncio.sleep(INTERVAL_SECONDS)
@@ -83,19 +83,19 @@ class UsageMeter:
                 )
 
 
-def _is_asked_for(task: pb.Task, asked: pb.StatsCall) -> bool:
-    if not asked.service_ids and not asked.task_ids:
+def _is_requested(task: pb.Task, requested: pb.StatsCall) -> bool:
+    if not requested.service_ids and not requested.task_ids:
         return True
-    return task.service_id in asked.service_ids or task.id in asked.task_ids
+    return task.service_id in requested.service_ids or task.id in requested.task_ids
 
 
 async def _look_at(machines: Sequence[TaskMachine]) -> dict[str, tuple[pb.Task, _Seen]]:
     """By task id; without those that do not run, or cannot be measured."""
-    seen = await asyncio.gather(*map(_look, machines))
+    seen = await asyncio.gather(*map(_poll, machines))
     return {m.task.id: (m.task, look) for m, look in zip(machines, seen, strict=True) if look}
 
 
-async def _look(machine: TaskMachine) -> _Seen | None:
+async def _poll(machine: TaskMachine) -> _Seen | None:
     try:
         usage = await machine.controller.usage()
     except Exception as error:

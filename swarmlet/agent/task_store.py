@@ -24,7 +24,7 @@ _BOOT_ID_BYTES = 255
 log = structlog.get_logger(__name__)
 
 
-class TaskJournal(Protocol):
+class TaskStore(Protocol):
     """Small and fast enough to be called on the event loop."""
 
     def load(self) -> list[pb.Task]: ...
@@ -35,7 +35,7 @@ class TaskJournal(Protocol):
     def remove(self, task_id: str) -> None: ...
 
 
-class FileJournal:
+class FileTaskStore:
     """A directory of files, each one task with its desired and its last observed state."""
 
     def __init__(self, directory: Path) -> None:

@@ -87,7 +87,7 @@ class TaskMachine:
 
     async def _run(self) -> None:
         if not self.has_ended and taskstate.is_to_run(self.desired):
-            await first_of(self._live(), self._stop_wanted())
+            await first_of(self._live(), self._stop_requested())
         if not self.has_ended:
             await self._shut_down()
         await self._network.withdraw(self.task.id)
@@ -151,7 +151,7 @@ class TaskMachine:
 
     # ---- stopping
 
-    async def _stop_wanted(self) -> None:
+    async def _stop_requested(self) -> None:
         while taskstate.is_to_run(self.desired):
             await self._desired_changed.wait()
 

@@ -16,7 +16,7 @@ from typing import Any
 import structlog
 
 from swarmlet.agent.reporter import Reporter
-from swarmlet.agent.task_store import TaskJournal
+from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, insist
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
@@ -24,7 +24,7 @@ from swarmlet.api.taskstate import is_terminal
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 ASSIGNMENT_SECONDS = 2.0
 """How long `assigned` waits: managers may ask for a task before this node is told of it."""
@@ -38,7 +38,7 @@ class Worker:
         *,
         runtime: Runtime,
         network: ServiceProxy,
-        journal: TaskJournal,
+        journal: TaskStore,
         reporter: Reporter,
         now: Callable[[], datetime],
     ) -> None:
@@ -64,7 +64,7 @@ class Worker:
         self._orphans: set[str] = set()
         """Those of them that the managers do not want here, until they are removed."""
         self._orphans_removed = False
-        self._background = Background()
+        self._background = TaskSet()
 
     async def start(self, description: pb.NodeDescription) -> None:
         """Adopts what the journal and the runtime know; call once, before the first assignments.
@@ -271,16 +271,16 @@ class Worker:
 
     # ---- tasks from before that are no longer wanted
 
-    def _remove_orphans(self, wanted: set[str]) -> None:
-        """Removes earlier tasks that are not `wanted`. Once per daemon: all later ones have a machine."""
+    def _remove_orphans(self, desired: set[str]) -> None:
+        """Removes earlier tasks that are not `desired`. Once per daemon: all later ones have a machine."""
         if self._orphans_removed:
             return
         self._orphans_removed = True
         # A task may have files but no container yet: Docker's runtime does not list it, the journal does.
         noted = {task.id for task in self._journal.load()}
-        for task_id in noted - wanted:
+        for task_id in noted - desired:
             self._journal.remove(task_id)
-        self._orphans = (self._leftovers | noted) - wanted
+        self._orphans = (self._leftovers | noted) - desired
         for task_id in sorted(self._orphans):
             self._background.begin(self._remove_orphan(task_id))
         self._leftovers.clear()

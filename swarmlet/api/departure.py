@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 
-RESTART_GRACE_SECONDS_MAX = 3600
+RESTART_GRACE_TIMEOUT_SECONDS = 3600
 
 
 def is_shutting_down(node: pb.Node) -> bool:
@@ -14,7 +14,7 @@ def is_shutting_down(node: pb.Node) -> bool:
 
 def restart_grace_seconds(node: pb.Node) -> float:
     """How long the node may be silent because its daemon restarts; 0 if it has announced no restart."""
-    return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_SECONDS_MAX)
+    return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_TIMEOUT_SECONDS)
 
 
 def departure_in_words(node: pb.Node) -> str:

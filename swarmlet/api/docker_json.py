@@ -73,14 +73,14 @@ def to_docker(message: Message) -> dict[str, Any]:
     written: dict[str, Any] = {}
     for field in _fields_of(message.DESCRIPTOR):
         value = getattr(message, field.name)
-        present = message.HasField(field.name) if field.has_presence else bool(value)
-        if not present and not field.always:
+        current = message.HasField(field.name) if field.has_presence else bool(value)
+        if not current and not field.always:
             continue
         if field.map_value is not None:
             written[field.key] = {str(k): _write(field.map_value, value[k]) for k in sorted(value)}
         elif field.is_repeated:
             written[field.key] = [_write(field.descriptor, item) for item in value]
-        elif not present and isinstance(value, Timestamp):
+        elif not current and isinstance(value, Timestamp):
             written[field.key] = ZERO_TIME
         else:
             written[field.key] = _write(field.descriptor, value)

@@ -17,7 +17,9 @@ from swarmlet.api.taskstate import is_terminal
 
 def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict[str, Any]:
     """`nodes`: those whose containers are to be shown."""
-    guests = [g for node in nodes for g in node.description.guests if g.network_id == network.id]
+    standalone_containers = [
+        g for node in nodes for g in node.description.guests if g.network_id == network.id
+    ]
     spec = network.spec
     state = network.driver_state if network.driver_state.name else spec.driver_configuration
     options = dict(sorted({**spec.driver_configuration.options, **state.options}.items()))
@@ -39,7 +41,10 @@ def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict
         "Ingress": spec.ingress,
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": False,
-        "Containers": {guest.container_id or f"ep-{guest.endpoint_id}": _shown(guest) for guest in guests}
+        "Containers": {
+            standalone.container_id or f"ep-{standalone.endpoint_id}": _shown(standalone)
+            for standalone in standalone_containers
+        }
         or None,
         "Options": options or None,
         "Labels": dict(sorted(spec.labels.items())) or None,
@@ -90,10 +95,10 @@ def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:
     return from_docker(pb.NetworkSpec, {**given, **other_names})
 
 
-def _shown(guest: pb.Guest) -> dict[str, str]:
+def _shown(standalone: pb.Guest) -> dict[str, str]:
     return {
-        "Name": guest.name,
-        "EndpointID": guest.endpoint_id,
-        "IPv4Address": guest.address,
-        "IPv6Address": guest.address6,
+        "Name": standalone.name,
+        "EndpointID": standalone.endpoint_id,
+        "IPv4Address": standalone.address,
+        "IPv6Address": standalone.address6,
     }

@@ -56,7 +56,7 @@ ENGINE_SERVICE_OPTION = "swarmlet.service"
 """In the options of a task's endpoint on the ingress network: the id of its service."""
 NAMES_ONLY_OPTION = "swarmlet.names-only"
 """In the options of a container's place: other names than the cluster's are somebody else's to answer."""
-GUEST_PREFIX = "guest/"
+STANDALONE_PREFIX = "guest/"
 """In the endpoint table: begins the service ids of containers that no task made."""
 RESOLVER_ADDRESS = "127.0.0.12"
 """Where the node answers names, inside of every container on a cluster network: the engine asks there."""
@@ -70,7 +70,7 @@ SCOPE_SWARM = "swarm"
 SCOPE_LOCAL = "local"
 ATTACHED_RUNTIME = "docker"
 """Nodes of this runtime have the networks in their kernel."""
-_SHARES_REMEMBERED = 10_000
+_BLOCKS_REMEMBERED = 10_000
 _IPV6_PREFIX_MAX = 94
 """Of subnets that have room for the shares behind what tasks and services get."""
 
@@ -116,38 +116,38 @@ def is_attached(node: pb.Node) -> bool:
     return engine.runtime == ATTACHED_RUNTIME and not engine.without_overlays
 
 
-def takes_guests(network: pb.Network) -> bool:
+def takes_standalone_containers(network: pb.Network) -> bool:
     """Whether containers that no task made may join it."""
     return network.spec.attachable and not network.spec.ingress and not is_node_local(network)
 
 
-def addresses_of(share: pb.NodeShare) -> tuple[str, ...]:
+def addresses_of(block: pb.NodeShare) -> tuple[str, ...]:
     """With prefix length, as tasks have them."""
-    return _addresses_in(share.ip_range, share.prefix_length)
+    return _addresses_in(block.ip_range, block.prefix_length)
 
 
-@functools.lru_cache(maxsize=_SHARES_REMEMBERED)
+@functools.lru_cache(maxsize=_BLOCKS_REMEMBERED)
 def _addresses_in(ip_range: str, prefix_length: int) -> tuple[str, ...]:
     return tuple(f"{address}/{prefix_length}" for address in ipaddress.ip_network(ip_range))
 
 
-def ipv6_ranges(share: pb.NodeShare, network: pb.Network) -> str:
+def ipv6_ranges(block: pb.NodeShare, network: pb.Network) -> str:
     """Those of all of its subnets, for people."""
-    found = (ipv6_range(share, config) for config in ipam_configs(network))
+    found = (ipv6_range(block, config) for config in ipam_configs(network))
     return ", ".join(each for each in found if each) or "none"
 
 
-def ipv6_addresses_of(share: pb.NodeShare, network: pb.Network) -> list[str]:
-    """With prefix length, as guests have them."""
+def ipv6_addresses_of(block: pb.NodeShare, network: pb.Network) -> list[str]:
+    """With prefix length, as standalone containers have them."""
     return [
         f"{address}/{ipaddress.ip_network(config.subnet).prefixlen}"
         for config in ipam_configs(network)
-        if (found := ipv6_range(share, config))
+        if (found := ipv6_range(block, config))
         for address in ipaddress.IPv6Network(found)
     ]
 
 
-def ipv6_range(share: pb.NodeShare, config: pb.IPAMConfig) -> str:
+def ipv6_range(block: pb.NodeShare, config: pb.IPAMConfig) -> str:
     """The IPv6 addresses that go with a node's share, as many as it has, or "" without a share or without
     such addresses.
 
@@ -155,9 +155,9 @@ def ipv6_range(share: pb.NodeShare, config: pb.IPAMConfig) -> str:
     addresses to its tasks and services from the beginning of the subnet, or of its range.
     """
     subnet = ipaddress.ip_network(config.subnet)
-    if not share.ip_range or subnet.version != 6 or subnet.prefixlen > _IPV6_PREFIX_MAX:
+    if not block.ip_range or subnet.version != 6 or subnet.prefixlen > _IPV6_PREFIX_MAX:
         return ""
-    of = ipaddress.IPv4Network(share.ip_range)
+    of = ipaddress.IPv4Network(block.ip_range)
     first = int(subnet.broadcast_address) - (1 << 32) + 1 + int(of.network_address)
     found = ipaddress.IPv6Network((first, 96 + of.prefixlen))
     if config.ip_range:

@@ -46,13 +46,13 @@ def with_targets(
         yield endpoint, targets_in_task(endpoint.ports) if endpoint.ports else shared
 
 
-def serves(own: pb.EndpointSpec, wanted: pb.EndpointSpec) -> bool:
-    """Whether a task that was made for `own` can stay when its service publishes `wanted`.
+def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
+    """Whether a task that was made for `own` can stay when its service publishes `desired`.
 
     What an ingress port is published as, and that one is published no more, is the business of the
     nodes; a port in host mode belongs to the container.
     """
-    return _targets(wanted) <= _targets(own) and _on_host(wanted) == _on_host(own)
+    return _targets(desired) <= _targets(own) and _on_host(desired) == _on_host(own)
 
 
 def _targets(spec: pb.EndpointSpec) -> set[tuple[int, int]]:

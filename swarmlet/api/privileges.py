@@ -18,13 +18,13 @@ PRIVILEGES: Final = ("privileged", "devices", "security-opt")
 
 def spec_refusal(cluster: pb.Cluster | None, spec: pb.ServiceSpec) -> str:
     """Like `refusal`, for all that the service requests."""
-    return refusal(cluster, asked_privileges(spec.task_template.container_spec.privileges))
+    return refusal(cluster, requested_privileges(spec.task_template.container_spec.privileges))
 
 
-def refusal(cluster: pb.Cluster | None, asked: Sequence[str]) -> str:
+def refusal(cluster: pb.Cluster | None, requested: Sequence[str]) -> str:
     """Why these names from PRIVILEGES are refused, and how to allow them; empty if all are allowed."""
     allowed = set(cluster.spec.allowed_privileges if cluster else ())
-    refused = [word for word in asked if word not in allowed]
+    refused = [word for word in requested if word not in allowed]
     if not refused:
         return ""
     needed = ",".join(word for word in PRIVILEGES if word in allowed or word in refused)
@@ -34,7 +34,7 @@ def refusal(cluster: pb.Cluster | None, asked: Sequence[str]) -> str:
     )
 
 
-def asked_privileges(privileges: pb.Privileges) -> list[str]:
+def requested_privileges(privileges: pb.Privileges) -> list[str]:
     """The names from PRIVILEGES that a container with this spec needs."""
     loosened = (
         privileges.seccomp.mode not in ("", "default")

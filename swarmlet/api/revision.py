@@ -39,13 +39,13 @@ class Revision:
         key = spec.SerializeToString(deterministic=True)
         verdict = self._verdicts.get(key)
         if verdict is None:
-            mine, wanted = pb.TaskSpec(), pb.TaskSpec()
+            mine, desired = pb.TaskSpec(), pb.TaskSpec()
             mine.CopyFrom(spec)
-            wanted.CopyFrom(template)
-            for copy in (mine, wanted):
+            desired.CopyFrom(template)
+            for copy in (mine, desired):
                 copy.container_spec.ClearField("pull_auth")
-            differs = mine != wanted
-            for copy in (mine, wanted):
+            differs = mine != desired
+            for copy in (mine, desired):
                 copy.ClearField("placement")
-            verdict = self._verdicts[key] = (differs, mine == wanted)
+            verdict = self._verdicts[key] = (differs, mine == desired)
         return verdict

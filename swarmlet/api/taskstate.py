@@ -33,12 +33,12 @@ def has_completed(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_COMPLETE and task.HasField("job_iteration")
 
 
-def is_wanted_up(task: pb.Task) -> bool:
+def is_desired_up(task: pb.Task) -> bool:
     """Whether the task is meant to run, now or later, however it fares."""
     return is_to_run(task.desired_state) and not has_completed(task)
 
 
-def is_wanted(task: pb.Task) -> bool:
+def is_desired(task: pb.Task) -> bool:
     """Whether the cluster wants the task to run, now or once its turn comes."""
     return is_to_run(task.desired_state) and not is_terminal(task.status.state)
 

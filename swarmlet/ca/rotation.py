@@ -54,11 +54,11 @@ def is_certified_by_next(root_ca: pb.RootCA, node: pb.Node) -> bool:
 
 def begin(cluster: pb.Cluster, root: RootCA, join_tokens: pb.JoinTokens) -> None:
     """Begins the rotation to `root`, whose tokens will be `join_tokens`; replaces a rotation in progress."""
-    present = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
+    current = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
     rotation = pb.RootRotation(
         certificate_pem=root.certificate_pem,
         private_key_pem=root.private_key_pem,
-        cross_signed_pem=present.cross_sign(root),
+        cross_signed_pem=current.cross_sign(root),
         join_tokens=join_tokens,
     )
     cluster.root_ca.rotation.CopyFrom(rotation)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
 from swarmlet.cli.errors import CliError, DaemonError, NotFound
-from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SECONDS_MAX, RESTARTING_SUFFIX
+from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     Request = Message | Iterator[Message]
 
-ATTEMPT_SECONDS_MAX = 12.0
+ATTEMPT_TIMEOUT_SECONDS = 12.0
 """One attempt's share of the timeout, a little more than a daemon takes to say that it has no leader."""
 RESTART_SECONDS = 5.0
 """How long a service manager may take to restart a failed daemon."""
@@ -44,7 +44,7 @@ _GRPC_DEADLINE = "Deadline Exceeded"
 
 _REPEATABLE = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 Object = TypeVar("Object", bound="Message")
 
 
@@ -102,7 +102,7 @@ class Address(NamedTuple):
                 return
             except CannotConnect:
                 has_failed = self._age_of(FAILURE_SUFFIX) is not None
-                if age is None or age > RESTARTING_SECONDS_MAX or has_failed or not attempts.pause():
+                if age is None or age > RESTARTING_TIMEOUT_SECONDS or has_failed or not attempts.pause():
                     raise
             if not is_announced:
                 is_announced = True
@@ -155,20 +155,20 @@ class Client:
         """The object with that name or id, or the only one: `get(pb.Cluster)`. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
         fields = {} if reference is None else {"reference": reference}
-        found: Object = getattr(self._ask(self.read, f"Get{name}", **fields), name.lower())
+        found: Object = getattr(self._send_request(self.read, f"Get{name}", **fields), name.lower())
         return found
 
     def find(self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
         """The objects of a kind that pass all filters. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
-        answer = self._ask(self.read, f"List{name}s", filters=filters, **fields)
-        found: Sequence[Object] = getattr(answer, f"{name.lower()}s")
+        response = self._send_request(self.read, f"List{name}s", filters=filters, **fields)
+        found: Sequence[Object] = getattr(response, f"{name.lower()}s")
         return found
 
     def create(self, spec: Message) -> Any:
         """Creates what a spec describes, and returns the answer. Raises CliError."""
         name = spec.DESCRIPTOR.name.removesuffix("Spec")
-        return self._ask(self.write, f"Create{name}", spec=spec)
+        return self._send_request(self.write, f"Create{name}", spec=spec)
 
     def update(
         self,
@@ -190,7 +190,9 @@ class Client:
                 fields[f"{name.lower()}_id"] = current.id
             version = current.version.index
             try:
-                return self._ask(self.write, f"Update{name}", version=version, spec=current.spec, **fields)
+                return self._send_request(
+                    self.write, f"Update{name}", version=version, spec=current.spec, **fields
+                )
             except DaemonError as error:
                 if error.code is not StatusCode.ABORTED or not attempts.pause():
                     raise
@@ -198,22 +200,22 @@ class Client:
     def remove(self, kind: type[Message], object_id: str, **fields: bool) -> Any:
         """Returns the response. Raises CliError."""
         name = kind.DESCRIPTOR.name
-        return self._ask(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
+        return self._send_request(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
 
-    def _ask(self, way: Callable[..., Any], method: str, **fields: Any) -> Any:
+    def _send_request(self, way: Callable[..., Any], method: str, **fields: Any) -> Any:
         return way(getattr(self.control, method), getattr(control_pb2, f"{method}Request")(**fields))
 
-    def read(self, method: Callable[..., Answer], request: Message) -> Answer:
+    def read(self, method: Callable[..., Response], request: Message) -> Response:
         """The answer to a call that changes nothing. Raises DaemonError."""
         return self._repeat(self._on_terms(method), request)
 
-    def write(self, method: Callable[..., Answer], request: Repeatable) -> Answer:
+    def write(self, method: Callable[..., Response], request: Repeatable) -> Response:
         """Makes a change exactly once, however often the call is repeated. Raises CliError."""
         self._refuse_stale_change()
         request.operation_id = os.urandom(16).hex()
         return self._repeat(method, request, is_write=True)
 
-    def once(self, method: Callable[..., Answer], request: Request, least_seconds: float = 0) -> Answer:
+    def once(self, method: Callable[..., Response], request: Request, least_seconds: float = 0) -> Response:
         """For changes that must not be repeated; they have at least `least_seconds`. Raises CliError."""
         self._refuse_stale_change()
         try:
@@ -224,19 +226,19 @@ class Client:
     def stream(
         self,
         method: Callable[..., Any],
-        ask: Callable[[], Request],
+        send_request: Callable[[], Request],
         *,
         may_repeat: Callable[[], bool] = lambda: True,
         may_be_stale: bool = False,
     ) -> Stream:
-        """Iterates over the responses to `ask()`; if their manager is lost, asks another one again.
+        """Iterates over the responses to `send_request()`; if their manager is lost, asks another one again.
 
         `may_be_stale` is for data that every manager has itself. Iterating raises CliError, also when
         nothing has answered within the user's timeout.
         """
         if not may_be_stale:
             self.need_leader()
-        return Stream(self, self._on_terms(method), ask, may_repeat)
+        return Stream(self, self._on_terms(method), send_request, may_repeat)
 
     def need_leader(self) -> None:
         """For requests to nodes, which only the leader can pass on. Raises CliError if `--stale` is given."""
@@ -247,19 +249,19 @@ class Client:
         if self._is_stale:
             raise CliError("--stale is only for commands that read; this one makes a change")
 
-    def _on_terms(self, method: Callable[..., Answer]) -> Callable[..., Answer]:
+    def _on_terms(self, method: Callable[..., Response]) -> Callable[..., Response]:
         """The method, with the metadata that `--stale` asks for."""
         return partial(method, metadata=((STALE_METADATA, "1"),)) if self._is_stale else method
 
     def _repeat(
-        self, method: Callable[..., Answer], request: Message | Repeatable, *, is_write: bool = False
-    ) -> Answer:
+        self, method: Callable[..., Response], request: Message | Repeatable, *, is_write: bool = False
+    ) -> Response:
         unknown: CallFailed | None = None
         attempts = _Attempts(self.timeout_seconds)
         while True:
             left = attempts.deadline - time.monotonic()
             try:
-                return method(request, timeout=max(0.001, min(left, ATTEMPT_SECONDS_MAX)))
+                return method(request, timeout=max(0.001, min(left, ATTEMPT_TIMEOUT_SECONDS)))
             except CallFailed as error:
                 if error.code() not in _REPEATABLE:
                     raise self.explain(error) from None
@@ -298,12 +300,12 @@ class Stream:
         self,
         client: Client,
         method: Callable[..., Any],
-        ask: Callable[[], Request],
+        send_request: Callable[[], Request],
         may_repeat: Callable[[], bool],
     ) -> None:
         self._client = client
         self._method = method
-        self._ask = ask
+        self._send_request = send_request
         self._may_repeat = may_repeat
         self._call: Any = None
         self._is_cancelled = False
@@ -319,10 +321,10 @@ class Stream:
         attempts = _Attempts(self._client.timeout_seconds)
         has_begun = False
         while not self._is_cancelled:
-            asked_at = time.monotonic()
+            requested_at = time.monotonic()
             try:
                 # This connects, which fails while the daemon is away.
-                self._call = self._method(self._ask())
+                self._call = self._method(self._send_request())
                 for response in self._call:
                     attempts, has_begun = _Attempts(self._client.timeout_seconds), True
                     yield response
@@ -330,7 +332,7 @@ class Stream:
             except CallFailed as error:
                 if self._is_cancelled:
                     return
-                if time.monotonic() - asked_at > ATTEMPT_SECONDS_MAX:
+                if time.monotonic() - requested_at > ATTEMPT_TIMEOUT_SECONDS:
                     # There was a leader until now, but no news.
                     attempts = _Attempts(self._client.timeout_seconds)
                 is_lost = error.code() is StatusCode.UNAVAILABLE and not self._client.is_hopeless(error)

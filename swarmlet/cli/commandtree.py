@@ -22,7 +22,7 @@ class Flag:
 
 
 @dataclass(frozen=True)
-class Described:
+class CommandInfo:
     path: str
     """The whole command, as typed: "swarmlet service create"."""
     usage: str
@@ -39,7 +39,7 @@ class Described:
         return self.path.rpartition(" ")[0]
 
 
-def described_commands() -> list[Described]:
+def command_infos() -> list[CommandInfo]:
     """The program itself and all commands that its help shows, each before its subcommands."""
     return [_described(context) for context in _contexts(click.Context(cli, info_name="swarmlet"))]
 
@@ -53,12 +53,12 @@ def _contexts(context: click.Context) -> Iterator[click.Context]:
                 yield from _contexts(click.Context(command, info_name=name, parent=context))
 
 
-def _described(context: click.Context) -> Described:
+def _described(context: click.Context) -> CommandInfo:
     path = context.command_path
     summary, _, details = (context.command.help or "").strip().partition("\n\n")
     options = [each for each in context.command.params if isinstance(each, click.Option) and not each.hidden]
     example = EXAMPLES.get(path.partition(" ")[2])
-    return Described(
+    return CommandInfo(
         path=path,
         usage=usage_line(context).removeprefix("Usage:").strip().removeprefix(path).strip(),
         summary=" ".join(summary.split()),

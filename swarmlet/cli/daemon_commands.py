@@ -32,15 +32,15 @@ _OF_THE_PROGRAM = ("lab",)
 """Nouns whose completion depends on the environment of the user's program."""
 _THREADS = 2
 """Commands that run at the same time; they share the processor time of the daemon's event loop."""
-_SECONDS_MAX = 1.0
-_ANSWER_BYTES_MAX = 512 * 1024
+_TIMEOUT_SECONDS = 1.0
+_RESPONSE_BYTES_MAX = 512 * 1024
 """Enough for some hundred tasks. Showing more takes longer than the program's imports."""
 
 
 class DaemonCommands(CommandsServicer):
     def __init__(self, socket: Path) -> None:
         self._options = GlobalOptions(
-            host=str(socket), timeout_seconds=_SECONDS_MAX, answer_bytes_max=_ANSWER_BYTES_MAX
+            host=str(socket), timeout_seconds=_TIMEOUT_SECONDS, answer_bytes_max=_RESPONSE_BYTES_MAX
         )
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="command")
 

@@ -30,7 +30,7 @@ COMMANDS = {
 SHELLS = frozenset({"bash", "zsh"})
 
 _SERVICE = "swarmlet.v1.Commands"
-_SECONDS_MAX = 2.0
+_TIMEOUT_SECONDS = 2.0
 """The timeout for a daemon that does not answer at all; others decline after a second."""
 _HEADER_BYTES = 10
 
@@ -77,19 +77,19 @@ def _call(host: str, method: str, request: bytes) -> bytes:
     call = _message([(1, _SERVICE), (2, method), (3, request)])
     connection = socket(AF_UNIX)
     try:
-        connection.settimeout(_SECONDS_MAX)
+        connection.settimeout(_TIMEOUT_SECONDS)
         connection.connect(host.removeprefix("unix://"))
         # The frame's header: its length, stream, type (a request), and that nothing follows.
         connection.sendall(len(call).to_bytes(4) + (1).to_bytes(4) + b"\1\1" + call)
-        answer = bytearray()
-        while len(answer) < _HEADER_BYTES or len(answer) < _HEADER_BYTES + int.from_bytes(answer[:4]):
+        response = bytearray()
+        while len(response) < _HEADER_BYTES or len(response) < _HEADER_BYTES + int.from_bytes(response[:4]):
             some = connection.recv(1 << 18)
             if not some:
                 raise OSError("the connection was lost")
-            answer += some
+            response += some
     finally:
         connection.close()
-    return _fields(bytes(answer[_HEADER_BYTES:])).get(2, b"")
+    return _fields(bytes(response[_HEADER_BYTES:])).get(2, b"")
 
 
 def _message(fields: Iterable[tuple[int, str | bytes]]) -> bytes:

@@ -19,12 +19,14 @@ from swarmlet.registry.pinning import PinnedImage, pin_all, warnings_of
 from swarmlet.registry.reference import with_tag
 
 
-def resolve(client: Client, images: Mapping[str, bytes], *, ask: bool = True) -> dict[str, PinnedImage]:
+def resolve(
+    client: Client, images: Mapping[str, bytes], *, send_request: bool = True
+) -> dict[str, PinnedImage]:
     """The pinned form of each image, given with its credentials as in X-Registry-Auth.
 
-    Without `ask`, and if no node runs containers, no registry is asked and nothing is pinned.
+    Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned.
     """
-    if not ask or not _is_for_containers(client):
+    if not send_request or not _is_for_containers(client):
         return {image: PinnedImage(with_tag(image)) for image in images}
     return pin_all(images)
 
@@ -51,12 +53,14 @@ def put_images(
     before = {name: _pinned_before(existing.get(name), image) for name, image in images.items()}
     kept = {name: image for name, image in before.items() if image is not None}
     when = given["resolve_image"]
-    asked = {image for name, image in images.items() if when == "always" or name not in kept}
-    pinned = resolve(client, {image: auths[image] for image in sorted(asked)}, ask=when != "never")
+    requested = {image for name, image in images.items() if when == "always" or name not in kept}
+    pinned = resolve(
+        client, {image: auths[image] for image in sorted(requested)}, send_request=when != "never"
+    )
     if when == "always":
         # A registry that cannot be reached for a moment is no reason to replace tasks.
         kept = {name: image for name, image in kept.items() if _is_missed(pinned[images[name]], image)}
-        _tell_kept(kept, {name: pinned[images[name]].reason for name in kept})
+        _report_kept(kept, {name: pinned[images[name]].reason for name in kept})
     new = dict.fromkeys(image for name, image in images.items() if name not in kept)
     warn(warnings_of(pinned[image] for image in new))
     for spec in specs:
@@ -64,7 +68,7 @@ def put_images(
         spec.task_template.container_spec.pull_auth = auths[images[spec.name]]
 
 
-def _tell_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) -> None:
+def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) -> None:
     """Says once for each reason which services keep their images."""
     for reason in dict.fromkeys(reasons.values()):
         names = [name for name, other in reasons.items() if other == reason]

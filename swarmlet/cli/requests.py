@@ -24,7 +24,7 @@ def warn(warnings: Iterable[str], prefix: str = "") -> None:
         click.echo(f"{prefix}{warning}", err=True)
 
 
-def tell_each(references: Iterable[str], act: Callable[[str], object]) -> None:
+def print_each(references: Iterable[str], act: Callable[[str], object]) -> None:
     """Like `for_each`, and prints every item for which `act` succeeds."""
 
     def act_and_tell(reference: str) -> None:
@@ -34,7 +34,7 @@ def tell_each(references: Iterable[str], act: Callable[[str], object]) -> None:
     for_each(references, act_and_tell)
 
 
-def noun_of(thing: Message | type[Message]) -> str:
+def kind_of(thing: Message | type[Message]) -> str:
     """What people call it: "service" for a Service and a ServiceSpec."""
     return thing.DESCRIPTOR.name.removesuffix("Spec").lower()
 
@@ -107,7 +107,7 @@ def _ids(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]
     ids = {each.spec.name: each.id for each in listed}
     for name in names:
         if name not in ids:
-            raise CliError(f"{noun_of(kind)} not found: {name}")
+            raise CliError(f"{kind_of(kind)} not found: {name}")
     return ids
 
 

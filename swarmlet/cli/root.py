@@ -11,7 +11,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.paths import default_host
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
-_NOUNS = {
+_COMMAND_GROUPS = {
     "config": Lazy("swarmlet.cli.commands.secret_config", "config", "Manage Swarm configs"),
     "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),
     "dashboard": Lazy("swarmlet.cli.commands.dashboard", "dashboard", "Open the dashboard in a browser"),
@@ -52,7 +52,9 @@ def _version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
         ctx.exit()
 
 
-@click.group(cls=Root, lazy=_NOUNS, name="swarmlet", context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=Root, lazy=_COMMAND_GROUPS, name="swarmlet", context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.option(
     "-H",
     "--host",

@@ -162,31 +162,31 @@ def _network(project: Project, name: str, network: Mapping[str, Any]) -> pb.Netw
     return _read(project, ("networks", name), pb.NetworkSpec, found)
 
 
-def _file_objects(project: Project, noun: str, kind: type[F]) -> list[F]:
+def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
     """The secrets or configs that the stack owns, with their data."""
     found = []
-    for name, declared in sorted(project.section(noun).items()):
+    for name, declared in sorted(project.section(object_kind).items()):
         if declared.get("external"):
             continue
         driver, template_driver = declared.get("driver"), declared.get("template_driver")
         described = {
-            "Name": project.name_of(noun, name),
+            "Name": project.name_of(object_kind, name),
             "Labels": project.labels(declared.get("labels")),
             "Driver": {"Name": driver, "Options": declared.get("driver_opts")} if driver else None,
             "Templating": {"Name": template_driver} if template_driver else None,
         }
-        spec = _read(project, (noun, name), kind, described)
+        spec = _read(project, (object_kind, name), kind, described)
         if not driver:
-            spec.data = _data(project, noun, name)
+            spec.data = _data(project, object_kind, name)
             project.variables.budget.data_bytes.use(len(spec.data))
         found.append(spec)
     return found
 
 
-def _data(project: Project, noun: str, name: str) -> bytes:
+def _data(project: Project, kind: str, name: str) -> bytes:
     """The data from the file, the variable or the Compose file itself, whichever is named."""
-    declared = project.section(noun)[name]
-    place = (noun, name)
+    declared = project.section(kind)[name]
+    place = (kind, name)
     if "content" in declared:
         return _bytes(declared["content"])
     if "environment" in declared:
@@ -196,7 +196,7 @@ def _data(project: Project, noun: str, name: str) -> bytes:
             return b""
         return _bytes(project.variables[variable])
     if "file" not in declared:
-        project.refuse(place, f"{noun}.{name} must have a file, an environment, or be external")
+        project.refuse(place, f"{kind}.{name} must have a file, an environment, or be external")
         return b""
     try:
         return read_bytes(Path(declared["file"]), project.read_file)

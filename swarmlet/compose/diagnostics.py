@@ -8,19 +8,19 @@ from dataclasses import dataclass, field
 from swarmlet.compose.limits import TooLarge
 from swarmlet.compose.yaml_loader import ComposeError
 
-PROBLEMS_TOLD_MAX = 50
+PROBLEMS_REPORTED_MAX = 50
 PROBLEMS_MAX = 500
 """Reading ends with this many: each takes a search for what was meant."""
 
 
 @dataclass
-class Findings:
+class Diagnostics:
     """The findings in all files of a project. Each is reported once, however often an alias repeats it."""
 
     problems: list[ComposeError] = field(default_factory=list)
     ignored: set[str] = field(default_factory=set)
     """Keys that a swarm does not support."""
-    _surprises: dict[tuple[str, str], set[int]] = field(default_factory=dict)
+    _warnings: dict[tuple[str, str], set[int]] = field(default_factory=dict)
 
     def add(self, problem: ComposeError) -> None:
         """Records an error, to be reported with all others. Raises TooLarge if there are too many."""
@@ -30,9 +30,9 @@ class Findings:
             error.is_located = True
             raise error
 
-    def surprise(self, file: str, line: int, text: str) -> None:
+    def warn(self, file: str, line: int, text: str) -> None:
         """Records a warning about a value that Docker interprets in a way the author hardly meant."""
-        self._surprises.setdefault((file, text), set()).add(line)
+        self._warnings.setdefault((file, text), set()).add(line)
 
     def check(self) -> None:
         """Raises ComposeError with all errors, a line each."""
@@ -40,19 +40,19 @@ class Findings:
             raise ComposeError(self._text())
 
     def _text(self) -> str:
-        told: dict[tuple[str, int, str], str] = {}
+        reported: dict[tuple[str, int, str], str] = {}
         for problem in self.problems:
-            told.setdefault((problem.file, problem.line, problem.reason), str(problem))
-        lines = [told[place] for place in sorted(told, key=lambda place: place[:2])]
-        if len(lines) > PROBLEMS_TOLD_MAX:
-            lines[PROBLEMS_TOLD_MAX:] = [f"... and {len(lines) - PROBLEMS_TOLD_MAX} more"]
+            reported.setdefault((problem.file, problem.line, problem.reason), str(problem))
+        lines = [reported[place] for place in sorted(reported, key=lambda place: place[:2])]
+        if len(lines) > PROBLEMS_REPORTED_MAX:
+            lines[PROBLEMS_REPORTED_MAX:] = [f"... and {len(lines) - PROBLEMS_REPORTED_MAX} more"]
         return "\n".join(lines)
 
-    def surprises(self) -> Sequence[str]:
+    def warnings(self) -> Sequence[str]:
         """The warnings, each once with all its lines: `stack.yml:3, 7: ...`."""
         return [
             f"{file}:{', '.join(str(line) for line in sorted(lines))}: {text}"
-            for (file, text), lines in sorted(self._surprises.items())
+            for (file, text), lines in sorted(self._warnings.items())
         ]
 
 
@@ -62,7 +62,7 @@ def ignored_options(ignored: set[str], deprecated: Mapping[str, str]) -> list[st
     unsupported = sorted(ignored - deprecated.keys())
     if unsupported:
         warnings.append(f"Ignoring unsupported options: {', '.join(unsupported)}\n")
-    told = [f"{key}: {deprecated[key]}" for key in sorted(ignored & deprecated.keys())]
-    if told:
-        warnings.append("Ignoring deprecated options:\n\n" + "\n\n".join(told) + "\n")
+    reported = [f"{key}: {deprecated[key]}" for key in sorted(ignored & deprecated.keys())]
+    if reported:
+        warnings.append("Ignoring deprecated options:\n\n" + "\n\n".join(reported) + "\n")
     return warnings

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
-from swarmlet.compose.diagnostics import Findings
+from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
 from swarmlet.compose.limits import located
 from swarmlet.compose.yaml_loader import ComposeError
@@ -18,7 +18,7 @@ _DOTENV_ENTRY = re.compile(
 )
 """Unlike Compose, it keeps a backslash before a single quote if only that quote can end the value."""
 _NOTHING = re.compile(r"(?:\s++|#[^\n]*+)*+")
-SURPRISES = (
+WARNINGS = (
     (re.compile(r"^['\"]"), "quotes are part of the value in an env file: leave them out"),
     (re.compile(r"\s#"), "no comment can follow a value in an env file: it is part of the value"),
     (re.compile(r"^\s|\s$"), "blanks around a value are part of it in an env file"),
@@ -38,7 +38,9 @@ _ESCAPES = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$
 _OCTAL_BYTE = re.compile(r"0[0-3][0-7]{2}")
 
 
-def variables_in(text: str, name: str, environment: Mapping[str, str], findings: Findings) -> Iterator[str]:
+def variables_in(
+    text: str, name: str, environment: Mapping[str, str], findings: Diagnostics
+) -> Iterator[str]:
     """The variables of an `--env-file` or `env_file`, in Docker's format, which other tools read differently.
 
     Each line is `KEY=VALUE`, taken literally, quotes included; a KEY alone has its value from
@@ -60,17 +62,17 @@ def variables_in(text: str, name: str, environment: Mapping[str, str], findings:
             text = f"invalid env file ({name}): line {number}: {reason}"
             findings.add(ComposeError(text, file=name, line=number))
         elif equals:
-            for sign, surprise in SURPRISES:
+            for sign, warning in WARNINGS:
                 if sign.search(value):
-                    findings.surprise(name, number, surprise)
+                    findings.warn(name, number, warning)
             yield entry
         elif key in environment:
             yield f"{key}={environment[key]}"
         else:
-            findings.surprise(name, number, NO_VALUE)
+            findings.warn(name, number, NO_VALUE)
 
 
-def add_dotenv(text: str, name: str, variables: Variables, findings: Findings) -> None:
+def add_dotenv(text: str, name: str, variables: Variables, findings: Diagnostics) -> None:
     """Adds the variables of a `.env` file, read as by Compose. Those that are there already stay.
 
     Raises ComposeError for an invalid line, and TooLarge.
@@ -78,7 +80,7 @@ def add_dotenv(text: str, name: str, variables: Variables, findings: Findings) -
     given = set(variables)
     for line, entry in _dotenv_entries(text, name):
         if entry["plain"] and ((entry["gap"] and entry["plain"].startswith("#")) or "\t#" in entry["plain"]):
-            findings.surprise(name, line, NO_COMMENT)
+            findings.warn(name, line, NO_COMMENT)
         try:
             with located(f"{name}:{line}"):
                 value = _dotenv_value(entry, variables)

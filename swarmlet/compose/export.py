@@ -42,37 +42,37 @@ def describe(
     return dump(_kept({"services": described, **found.parts()}))
 
 
-def changed(before: Any, after: Any, present: Any) -> Any:
-    """Applies the differences between `before` and `after` to `present`; all are Docker's JSON."""
+def changed(before: Any, after: Any, current: Any) -> Any:
+    """Applies the differences between `before` and `after` to `current`; all are Docker's JSON."""
     if before == after:
-        return present
-    if isinstance(after, list) and isinstance(before, list) and isinstance(present, list):
-        return _with_entries(before, after, present)
-    if not (isinstance(after, dict) and isinstance(before, dict) and isinstance(present, dict)):
+        return current
+    if isinstance(after, list) and isinstance(before, list) and isinstance(current, list):
+        return _with_entries(before, after, current)
+    if not (isinstance(after, dict) and isinstance(before, dict) and isinstance(current, dict)):
         return after
-    found = dict(present)
+    found = dict(current)
     for key in before.keys() | after.keys():
         if key not in after:
             found.pop(key, None)
         elif before.get(key) != after[key]:
-            found[key] = changed(before.get(key), after[key], present.get(key))
+            found[key] = changed(before.get(key), after[key], current.get(key))
     return found
 
 
-def _with_entries(before: list[Any], after: list[Any], present: list[Any]) -> list[Any]:
-    """`after`, with its unchanged entries as `present` has them."""
-    known, whole = ({repr(item) for item in items} for items in (before, present))
+def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> list[Any]:
+    """`after`, with its unchanged entries as `current` has them."""
+    known, whole = ({repr(item) for item in items} for items in (before, current))
     # Lists of variables or ports are long, and their entries mostly need no search.
     partial = known - whole
     return [
-        _as_present(item, present) if isinstance(item, dict) and repr(item) in partial else item
+        _as_present(item, current) if isinstance(item, dict) and repr(item) in partial else item
         for item in after
     ]
 
 
-def _as_present(item: Any, present: Sequence[Any]) -> Any:
-    """The entry of `present` that `item` describes, with the settings that a file cannot express."""
-    return next((each for each in present if _is_part(item, each)), item)
+def _as_present(item: Any, current: Sequence[Any]) -> Any:
+    """The entry of `current` that `item` describes, with the settings that a file cannot express."""
+    return next((each for each in current if _is_part(item, each)), item)
 
 
 def _is_part(described: Any, whole: Any) -> bool:
@@ -87,7 +87,7 @@ class _Description:
         self._networks = {network.id: network for network in networks}
         self._configs = {config.spec.name: config for config in configs}
         self._parts: dict[str, dict[str, Any]] = {
-            noun: {} for noun in ("networks", "volumes", "secrets", "configs")
+            kind: {} for kind in ("networks", "volumes", "secrets", "configs")
         }
 
     def short(self, name: str) -> str:
@@ -97,14 +97,14 @@ class _Description:
         if self._parts["networks"].get(DEFAULT_NETWORK, self) is None:
             # Every stack has it without a declaration.
             del self._parts["networks"][DEFAULT_NETWORK]
-        return {noun: dict(sorted(found.items())) for noun, found in self._parts.items()}
+        return {kind: dict(sorted(found.items())) for kind, found in self._parts.items()}
 
-    def _declare(self, noun: str, name: str, described: Mapping[str, Any]) -> str:
+    def _declare(self, kind: str, name: str, described: Mapping[str, Any]) -> str:
         """Declares an object, as `described`, and returns its name in the file."""
         # A volume's name may be a template.
         short = _NOT_IN_KEYS.sub("_", self.short(name))
         is_named = described.get("external") or name != f"{self._stack}_{short}"
-        self._parts[noun][short] = {**({"name": name} if is_named else {}), **described} or None
+        self._parts[kind][short] = {**({"name": name} if is_named else {}), **described} or None
         return short
 
     def service(self, spec: Mapping[str, Any]) -> dict[str, Any]:
@@ -157,15 +157,15 @@ class _Description:
             source = self._declare("volumes", source, described if own else {"external": True})
         return schema.MOUNT.to_file({**mount, "Source": source})
 
-    def _files(self, noun: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
+    def _files(self, kind: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
         found: list[Any] = []
         for reference in references:
             file = reference.get("File")
             if file is None:
                 continue
-            name = reference["ConfigName" if noun == "configs" else "SecretName"]
-            own = self._own_config(name) if noun == "configs" else None
-            short = self._declare(noun, name, own or {"external": True})
+            name = reference["ConfigName" if kind == "configs" else "SecretName"]
+            own = self._own_config(name) if kind == "configs" else None
+            short = self._declare(kind, name, own or {"external": True})
             defaults = {**DEFAULT_FILE, "Name": short}
             details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults[k]})
             found.append({"source": short, **details} if details else short)

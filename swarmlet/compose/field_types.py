@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from swarmlet.compose.diagnostics import Findings
+from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.limits import Budget
 from swarmlet.compose.suggestions import nearest, odd_character
 from swarmlet.compose.yaml_loader import BROKEN, GLUED_KEY, ComposeError, Document, KeyPath, dotted
@@ -45,11 +45,11 @@ DECIMAL_MODE = "a file mode that does not begin with 0 is decimal: write 0644, n
 
 
 @dataclass(frozen=True)
-class Place:
+class Location:
     """The place of a value in a file."""
 
     document: Document
-    findings: Findings
+    findings: Diagnostics
     budget: Budget
     emptied: set[KeyPath]
     """Collects the paths of values that are left out because they are empty, zero or false."""
@@ -59,15 +59,15 @@ class Place:
     keeps_variables: bool = False
     """Whether variables are not replaced, so that some values are not known yet."""
 
-    def __truediv__(self, key: str | int) -> Place:
+    def __truediv__(self, key: str | int) -> Location:
         return replace(self, path=(*self.path, key))
 
-    def read(self, kind: Kind, value: Any) -> Any:
+    def read(self, kind: FieldType, value: Any) -> Any:
         """The value here as `kind` reads it; BROKEN, with an error recorded, if it is invalid."""
         if value is BROKEN:
             return BROKEN
         if isinstance(value, str) and _IN_CURLY_QUOTES.fullmatch(value):
-            self.surprise(CURLY_QUOTES)
+            self.warn(CURLY_QUOTES)
         has_variables = isinstance(value, str) and "$" in value.replace("$$", "")
         if has_variables and self.keeps_variables and kind.needs_value:
             return value
@@ -82,22 +82,22 @@ class Place:
         """The source of an unquoted value that is not text, or not to other YAML readers; else None."""
         return self.document.written.get(self.path)
 
-    def misfit(self, text: str) -> ComposeError:
+    def error(self, text: str) -> ComposeError:
         """The error `services.web.image must be a string`, with file and line."""
         return self.document.error(self.path, f"{dotted(self.path) or '(root)'} {text}", reason=text)
 
-    def surprise(self, text: str) -> None:
-        self.findings.surprise(self.document.name, self.document.line_of(self.path), text)
+    def warn(self, text: str) -> None:
+        self.findings.warn(self.document.name, self.document.line_of(self.path), text)
 
     def ignore(self, key: str) -> None:
         """Records an ignored key, without the name of the service or network that has it."""
-        noun, inner = self.path[:1], [part for part in self.path[2:] if isinstance(part, str)]
-        parts = [*(str(part) for part in noun if part != "services"), *inner, key]
+        kind, inner = self.path[:1], [part for part in self.path[2:] if isinstance(part, str)]
+        parts = [*(str(part) for part in kind if part != "services"), *inner, key]
         self.findings.ignored.add(".".join(parts))
 
 
 @dataclass(frozen=True)
-class Kind:
+class FieldType:
     api: str = field(default="", kw_only=True)
     """The value's name in Docker's API, if the API has one that means the same."""
 
@@ -106,7 +106,7 @@ class Kind:
     is_collection = False
     """Whether extending adds to the value, so that an empty one changes nothing."""
 
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         """The value in its long form. Raises ComposeError for an invalid one."""
         raise NotImplementedError
 
@@ -131,51 +131,51 @@ class Kind:
         return value
 
 
-class Text(Kind):
+class Text(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         if not isinstance(value, str):
-            raise place.misfit("must be a string")
+            raise place.error("must be a string")
         return value
 
 
-class Scalar(Kind):
+class Scalar(FieldType):
     """Text, or a number that is read as its text."""
 
     needs_value = False
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         if isinstance(value, list | dict) or value is None:
-            raise place.misfit("must be a string or number")
+            raise place.error("must be a string or number")
         return text_of(value)
 
 
 class Value(Scalar):
     """A scalar for other code to parse, which may depend on how it is written."""
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         text = super().read(value, place)
         if place.written is not None:
             if text != place.written:
-                place.surprise(OTHER_TEXT)
+                place.warn(OTHER_TEXT)
             elif isinstance(value, str):
-                place.surprise(TEXT_HERE)
+                place.warn(TEXT_HERE)
         return text
 
 
 @dataclass(frozen=True)
-class Word(Kind):
+class Word(FieldType):
     words: Sequence[str]
     default: str = ""
     """The API's value for a key that a file can leave out."""
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         if value == "":
             return ""
         if not isinstance(value, str) or value.lower() not in self.words:
             listed = ", ".join(f'"{word}"' for word in self.words)
-            raise place.misfit(f"must be one of the following: {listed}")
+            raise place.error(f"must be one of the following: {listed}")
         return value.lower()
 
     def to_file(self, value: str) -> str:
@@ -183,25 +183,25 @@ class Word(Kind):
 
 
 @dataclass(frozen=True)
-class Integer(Kind):
+class Integer(FieldType):
     least: int = 0
 
-    def read(self, value: Any, place: Place) -> int:
+    def read(self, value: Any, place: Location) -> int:
         if isinstance(value, str) and _INTEGER.fullmatch(value):
             value = int(value)
         if isinstance(value, float) and value.is_integer():
             value = int(value)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise place.misfit("must be a integer")
+            raise place.error("must be a integer")
         self._compare(value, place)
         if not self.least <= value < 2**63:
-            raise place.misfit(f"must be at least {self.least}" if value < self.least else "is too large")
+            raise place.error(f"must be at least {self.least}" if value < self.least else "is too large")
         return value
 
-    def _compare(self, value: int, place: Place) -> None:
+    def _compare(self, value: int, place: Location) -> None:
         """Warns if the value differs from what its source suggests."""
         if _OCTAL_LOOKING.fullmatch(place.written or ""):
-            place.surprise(OCTAL)
+            place.warn(OCTAL)
 
 
 class Count(Integer):
@@ -217,17 +217,17 @@ class Count(Integer):
 class FileMode(Count):
     """A file's mode; in a string it is octal."""
 
-    def read(self, value: Any, place: Place) -> int:
+    def read(self, value: Any, place: Location) -> int:
         if isinstance(value, str) and _OCTAL.fullmatch(value):
             return int(value, 8)
         return super().read(value, place)
 
-    def _compare(self, value: int, place: Place) -> None:
+    def _compare(self, value: int, place: Location) -> None:
         text = place.written or ""
         is_decimal = _OCTAL.fullmatch(text) and not text.startswith("0")
         # 511 is how programs write 0777.
         if is_decimal and _is_usual(int(text, 8)) and value != 0o777:
-            place.surprise(DECIMAL_MODE)
+            place.warn(DECIMAL_MODE)
 
 
 def _is_usual(mode: int) -> bool:
@@ -236,22 +236,22 @@ def _is_usual(mode: int) -> bool:
     return owner in (4, 5, 6, 7) and group | owner == owner and others | group == group
 
 
-class Decimal(Kind):
-    def read(self, value: Any, place: Place) -> float:
+class Decimal(FieldType):
+    def read(self, value: Any, place: Location) -> float:
         if isinstance(value, str | int | float) and not isinstance(value, bool):
             try:
                 return float(value)
             except ValueError:
                 pass  # reported below
-        raise place.misfit("must be a number")
+        raise place.error("must be a number")
 
 
-class Flag(Kind):
-    def read(self, value: Any, place: Place) -> bool:
+class Flag(FieldType):
+    def read(self, value: Any, place: Location) -> bool:
         if isinstance(value, str) and value.lower() in (*_YES, *_NO):
             return value.lower() in _YES
         if not isinstance(value, bool):
-            raise place.misfit("must be a boolean")
+            raise place.error("must be a boolean")
         return value
 
 
@@ -262,12 +262,12 @@ class Switch(Flag):
         return value is None
 
 
-class Duration(Kind):
-    def read(self, value: Any, place: Place) -> str:
+class Duration(FieldType):
+    def read(self, value: Any, place: Location) -> str:
         try:
             return format_duration(parse_duration(text_of(value)))
         except ValueError as error:
-            raise place.misfit(f"must be a duration such as 1m30s: {error}") from None
+            raise place.error(f"must be a duration such as 1m30s: {error}") from None
 
     def merge(self, base: str, later: str) -> str:
         return base if later == "0s" else later
@@ -279,14 +279,14 @@ class Duration(Kind):
         return format_duration(value)
 
 
-class Size(Kind):
+class Size(FieldType):
     """A size such as 512m, read as the number of bytes, in text."""
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         try:
             return str(parse_bytes(text_of(value)))
         except ValueError as error:
-            raise place.misfit(f"must be a size such as 512m: {error}") from None
+            raise place.error(f"must be a size such as 512m: {error}") from None
 
     def to_api(self, value: str) -> int:
         return int(value)
@@ -302,12 +302,12 @@ class Size(Kind):
 class Processors(Scalar):
     needs_value = True
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         text = super().read(value, place)
         try:
             parse_cpus(text)
         except ValueError as error:
-            raise place.misfit(f"must be a number of processors: {error}") from None
+            raise place.error(f"must be a number of processors: {error}") from None
         return text
 
     def to_api(self, value: str) -> int:
@@ -318,14 +318,14 @@ class Processors(Scalar):
 
 
 @dataclass(frozen=True)
-class Items(Kind):
-    item: Kind
+class Items(FieldType):
+    item: FieldType
 
     is_collection = True
 
-    def read(self, value: Any, place: Place) -> list[Any]:
+    def read(self, value: Any, place: Location) -> list[Any]:
         if not isinstance(value, list):
-            raise place.misfit("must be a list")
+            raise place.error("must be a list")
         found = [(place / number).read(self.item, item) for number, item in enumerate(value)]
         return [item for item in found if item is not BROKEN]
 
@@ -345,37 +345,37 @@ class Items(Kind):
 class TextOrItems(Items):
     """`dns: 1.1.1.1` means the same as a list with one item."""
 
-    def read(self, value: Any, place: Place) -> list[Any]:
+    def read(self, value: Any, place: Location) -> list[Any]:
         return super().read([value] if isinstance(value, str) else value, place)
 
 
 class Pair(Text):
     """`KEY=value`, or a key alone."""
 
-    def read(self, value: Any, place: Place) -> str:
+    def read(self, value: Any, place: Location) -> str:
         if isinstance(value, dict) and len(value) == 1:
-            raise place.misfit(f"must be a string: write {next(iter(value))}=VALUE, or no dash before it")
+            raise place.error(f"must be a string: write {next(iter(value))}=VALUE, or no dash before it")
         text = super().read(value, place)
         if text.partition("=")[0].endswith((" ", "\t")):
-            place.surprise(BLANK_IN_NAME)
+            place.warn(BLANK_IN_NAME)
         return text
 
 
 @dataclass(frozen=True)
-class Pairs(Kind):
+class Pairs(FieldType):
     """`KEY: value` or a list of `KEY=value`; a key alone has the value `alone`."""
 
     alone: str | None = ""
 
     is_collection = True
 
-    def read(self, value: Any, place: Place) -> dict[str, Any]:
+    def read(self, value: Any, place: Location) -> dict[str, Any]:
         if isinstance(value, list):
             entries = Items(Pair()).read(value, place)
             split = [entry.partition("=") for entry in entries]
             return {key: text if equals else self.alone for key, equals, text in split}
         if not isinstance(value, dict):
-            raise place.misfit("must be a mapping or a list")
+            raise place.error("must be a mapping or a list")
         found = {
             key: self.alone if item is None else (place / key).read(Value(), item)
             for key, item in value.items()
@@ -406,28 +406,28 @@ class Environment(Pairs):
 class Options(Pairs):
     """Like Pairs, but never a list."""
 
-    def read(self, value: Any, place: Place) -> dict[str, Any]:
+    def read(self, value: Any, place: Location) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise place.misfit("must be a mapping")
+            raise place.error("must be a mapping")
         return super().read(value, place)
 
 
 @dataclass(frozen=True)
-class Record(Kind):
+class Record(FieldType):
     """A mapping with known keys, and any that begin with x-."""
 
-    fields: Mapping[str, Kind]
+    fields: Mapping[str, FieldType]
     required: Sequence[str] = ()
     unused: Sequence[str] = ()
     """Keys of the Compose specification that a swarm does not support: ignored with a warning."""
 
     is_collection = True
 
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         if not isinstance(value, dict | None):
             glued = isinstance(value, str) and GLUED_KEY.match(value)
             advice = f': write a space after "{glued[1]}:"' if glued else ""
-            raise place.misfit(f"must be a mapping{advice}")
+            raise place.error(f"must be a mapping{advice}")
         inside = replace(place, records=(*place.records, (place.path, self)))
         found = {}
         for key, item in (value or {}).items():
@@ -444,12 +444,12 @@ class Record(Kind):
                 place.findings.add(self._unknown(key, item, inside))
         for key in self.required:
             if key not in found:
-                raise place.misfit(f"{key} is required")
+                raise place.error(f"{key} is required")
             if found[key] is BROKEN:
                 return BROKEN
         return {key: item for key, item in found.items() if item is not BROKEN}
 
-    def _unknown(self, key: str, item: Any, place: Place) -> ComposeError:
+    def _unknown(self, key: str, item: Any, place: Location) -> ComposeError:
         """In the words of Docker's client, and with what was probably meant."""
         reason = f"Additional property {key} is not allowed"
         odd, meant = odd_character(key), self._meant(key, place)
@@ -463,7 +463,7 @@ class Record(Kind):
         text = f"{dotted(place.path) or '(root)'} {reason}"
         return place.document.error((*place.path, key), text, reason=reason, about=meant)
 
-    def _meant(self, key: str, place: Place) -> KeyPath:
+    def _meant(self, key: str, place: Location) -> KeyPath:
         """The path that was probably meant: of the same key further in or out, or of a similar one here."""
         if inside := self._way_to(key):
             return *place.path, *inside
@@ -499,22 +499,22 @@ class Record(Kind):
 
 
 @dataclass(frozen=True)
-class Named(Kind):
+class Named(FieldType):
     """Objects by name. A later file's object replaces one of the same name."""
 
-    item: Kind
+    item: FieldType
 
     is_collection = True
 
-    def read(self, value: Any, place: Place) -> dict[str, Any]:
+    def read(self, value: Any, place: Location) -> dict[str, Any]:
         if value is None:
             return {}
         if not isinstance(value, dict):
-            raise place.misfit("must be a mapping")
+            raise place.error("must be a mapping")
         for name in value:
             if not _OBJECT_NAME.fullmatch(name):
                 place.findings.add(
-                    (place / name).misfit("is not a valid name: only [a-zA-Z0-9._-] are allowed")
+                    (place / name).error("is not a valid name: only [a-zA-Z0-9._-] are allowed")
                 )
         found = {name: (place / name).read(self.item, item) for name, item in value.items()}
         # Invalid objects are kept, empty, so that references to them are not errors too.

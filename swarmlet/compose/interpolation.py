@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from swarmlet.compose.diagnostics import Findings
+from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.limits import Budget, located
 from swarmlet.compose.yaml_loader import BROKEN, Document, KeyPath, dotted
 
@@ -43,7 +43,7 @@ class MissingVariable(ValueError):
     """A required variable has no value; the text is for the user."""
 
 
-def interpolate(document: Document, variables: Variables, findings: Findings) -> Document:
+def interpolate(document: Document, variables: Variables, findings: Diagnostics) -> Document:
     """The document with its variables replaced; values in which that fails are BROKEN."""
 
     def replaced(path: KeyPath, value: Any) -> Any:

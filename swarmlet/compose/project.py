@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.compose.diagnostics import Findings, ignored_options
+from swarmlet.compose.diagnostics import Diagnostics, ignored_options
 from swarmlet.compose.envfile import add_dotenv, variables_in
-from swarmlet.compose.field_types import Place
+from swarmlet.compose.field_types import Location
 from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
 from swarmlet.compose.schema import DEPRECATED, FILE, SERVICE
@@ -43,7 +43,7 @@ class Project:
     documents: Sequence[Document]
     read_file: ReadFile
     variables: Variables
-    findings: Findings
+    findings: Diagnostics
     misfits: Set[KeyPath] = frozenset()
     """Paths of invalid values, which were left out."""
     stack: str = ""
@@ -56,15 +56,15 @@ class Project:
             f'The "{name}" variable is not set. Defaulting to a blank string.'
             for name in sorted(self.variables.missing)
         ]
-        return [*unset, *self.findings.surprises(), *ignored_options(self.findings.ignored, DEPRECATED)]
+        return [*unset, *self.findings.warnings(), *ignored_options(self.findings.ignored, DEPRECATED)]
 
     def section(self, name: str) -> Mapping[str, Any]:
         found: Mapping[str, Any] = self.content.get(name, {})
         return found
 
-    def name_of(self, noun: str, name: str) -> str:
-        """An object's name in the cluster; `noun` is its section of the file: "networks", "volumes" ..."""
-        declared: Mapping[str, Any] = self.section(noun).get(name, {})
+    def name_of(self, kind: str, name: str) -> str:
+        """An object's name in the cluster; `kind` is its section of the file: "networks", "volumes" ..."""
+        declared: Mapping[str, Any] = self.section(kind).get(name, {})
         return declared.get("name") or f"{self.stack}_{name}"
 
     def labels(self, labels: Mapping[str, str] | None) -> dict[str, str]:
@@ -73,13 +73,13 @@ class Project:
 
     def refuse(self, path: KeyPath, text: str) -> None:
         """Records an error at `path` in the last file that has it, unless its value was already invalid."""
-        if not any(path[: len(misfit)] == misfit for misfit in self.misfits):
+        if not any(path[: len(error)] == error for error in self.misfits):
             document, known = self._place_of(path)
             self.findings.add(document.error(known, text))
 
-    def surprise(self, path: KeyPath, text: str) -> None:
+    def warn(self, path: KeyPath, text: str) -> None:
         document, known = self._place_of(path)
-        self.findings.surprise(document.name, document.line_of(known), text)
+        self.findings.warn(document.name, document.line_of(known), text)
 
     def _place_of(self, path: KeyPath) -> tuple[Document, KeyPath]:
         for end in range(len(path), 0, -1):
@@ -104,7 +104,7 @@ def read(
     `convert` must call `findings.check`. Raises ComposeError for a file that cannot be read at all,
     and TooLarge.
     """
-    findings = Findings()
+    findings = Diagnostics()
     variables = Variables(environment, Budget())
     reader = _Reader(environment, variables, read_file, findings, interpolated)
     reader.add_dotenv(directory)
@@ -155,7 +155,7 @@ class _Reader:
     variables: Variables
     """Those of the environment and of `.env`."""
     read_file: ReadFile
-    findings: Findings
+    findings: Diagnostics
     interpolated: bool
     including: tuple[Path, ...] = ()
     """The files whose includes led here."""
@@ -188,10 +188,10 @@ class _Reader:
         for problem in document.problems:
             self.findings.add(problem)
         if document.next_line:
-            self.findings.surprise(source.name, document.next_line, ANOTHER_DOCUMENT)
+            self.findings.warn(source.name, document.next_line, ANOTHER_DOCUMENT)
         if self.interpolated:
             document = interpolate(document, self.variables, self.findings)
-        place = Place(document, self.findings, self.budget, set(), keeps_variables=not self.interpolated)
+        place = Location(document, self.findings, self.budget, set(), keeps_variables=not self.interpolated)
         content = FILE.read(document.content, place)
         return _File(document, directory, content, _by_service(document.replaced | place.emptied))
 
@@ -215,9 +215,9 @@ class _Reader:
         content["services"] = {
             name: self._completed_service(file, name, inside.get(name, frozenset())) for name in services
         }
-        for noun in {"secrets", "configs"} & content.keys():
-            content[noun] = {
-                name: _with_absolute(file.directory, "file", found) for name, found in content[noun].items()
+        for kind in {"secrets", "configs"} & content.keys():
+            content[kind] = {
+                name: _with_absolute(file.directory, "file", found) for name, found in content[kind].items()
             }
         for number, include in enumerate(includes):
             try:
@@ -283,13 +283,13 @@ class _Reader:
         if len(heirs) > DEPTH_MAX:
             raise TooLarge(f"service {heirs[0][1]} extends a chain of more than {DEPTH_MAX} services")
         origin = self._extended_file(file, extended["file"]) if "file" in extended else file
-        wanted = extended["service"]
-        if (origin.document.name, wanted) in heirs:
+        desired = extended["service"]
+        if (origin.document.name, desired) in heirs:
             raise file.document.error(path, f"service {name} extends itself")
-        if wanted not in origin.content.get("services", {}):
-            text = f'cannot extend service "{wanted}" in {origin.document.name}: service not found'
+        if desired not in origin.content.get("services", {}):
+            text = f'cannot extend service "{desired}" in {origin.document.name}: service not found'
             raise file.document.error(path, text)
-        base = self._service(origin, wanted, heirs, replaced | file.overriding.get(name, frozenset()))
+        base = self._service(origin, desired, heirs, replaced | file.overriding.get(name, frozenset()))
         values, characters = _size(base)
         self.budget.copies.use(values, "through extends")
         self.budget.characters.use(characters, "through extends")
@@ -397,10 +397,10 @@ def _absolute(directory: Path, path: str) -> str:
 
 def _enabled(services: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:
     """The services without profiles, and those with a requested one."""
-    asked = {profile.strip() for profile in variables.get(_PROFILES_VARIABLE, "").split(",")}
+    requested = {profile.strip() for profile in variables.get(_PROFILES_VARIABLE, "").split(",")}
     found = {}
     for name, service in services.items():
         profiles = service.get("profiles", ())
-        if not profiles or asked.intersection((*profiles, "*")):
+        if not profiles or requested.intersection((*profiles, "*")):
             found[name] = {key: value for key, value in service.items() if key != "profiles"}
     return found

@@ -19,11 +19,11 @@ from swarmlet.compose.field_types import (
     Flag,
     Integer,
     Items,
+    Location,
     Merged,
     Named,
     Options,
     Pairs,
-    Place,
     Processors,
     Record,
     Scalar,
@@ -269,9 +269,9 @@ LOGGING = Logging({"driver": Text(api="Name"), "options": Options(api="Options")
 
 
 class _Service(Record):
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         if isinstance(value, dict) and _FORBIDDEN in value:
-            place.findings.add((place / _FORBIDDEN).misfit(_WHY_FORBIDDEN))
+            place.findings.add((place / _FORBIDDEN).error(_WHY_FORBIDDEN))
         found = super().read(value, place)
         if found is BROKEN:
             return found
@@ -340,7 +340,7 @@ SERVICE = _Service(
 class _Owned(Record):
     """A network, volume, secret or config, which may be external: then it has a name at least."""
 
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         found = super().read(value, place)
         external = found.get("external")
         if not external or isinstance(external, str):
@@ -348,13 +348,13 @@ class _Owned(Record):
         name = place.path[-1]
         if isinstance(external, dict):
             if "name" in found:
-                noun = str(place.path[0]).removesuffix("s")
-                raise place.misfit(f"{noun}.external.name and {noun}.name conflict; only use {noun}.name")
+                kind = str(place.path[0]).removesuffix("s")
+                raise place.error(f"{kind}.external.name and {kind}.name conflict; only use {kind}.name")
             name = external["name"]
         for key in ("driver", "driver_opts", "labels"):
             if key in found and place.path[0] == "volumes":
                 conflict = f'conflicting parameters "external" and "{key}"'
-                raise place.misfit(f'has {conflict} specified for volume "{place.path[-1]}"')
+                raise place.error(f'has {conflict} specified for volume "{place.path[-1]}"')
         return {"name": name, **found, "external": True}
 
 

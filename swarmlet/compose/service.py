@@ -154,19 +154,19 @@ class ServiceConverter:
                 self._refuse(str(error), "volumes")
         return mounts
 
-    def _files(self, noun: str) -> list[dict[str, Any]]:
+    def _files(self, kind: str) -> list[dict[str, Any]]:
         """The references to secrets or configs; their ids are known once they exist."""
-        word = noun.removesuffix("s")
-        declared = self._project.section(noun)
+        word = kind.removesuffix("s")
+        declared = self._project.section(kind)
         found: dict[str, dict[str, Any]] = {}
-        for reference in self._service.get(noun, ()):
+        for reference in self._service.get(kind, ()):
             source = reference.get("source", "")
             if source not in declared:
-                self._refuse(f'undefined {word} "{source}"', noun)
+                self._refuse(f'undefined {word} "{source}"', kind)
                 continue
-            name, target = self._project.name_of(noun, source), reference.get("target") or source
+            name, target = self._project.name_of(kind, source), reference.get("target") or source
             if target in found:
-                self._refuse(f"duplicate {word} target for {name} not allowed", noun)
+                self._refuse(f"duplicate {word} target for {name} not allowed", kind)
             found[target] = {
                 f"{word.capitalize()}Name": name,
                 "File": {**DEFAULT_FILE, **schema.FILE_REFERENCE.to_api(reference), "Name": target},
@@ -209,7 +209,7 @@ class ServiceConverter:
             return {"Condition": "none"}
         if match[1] == "no":
             if "restart" in self._service:
-                self._project.surprise(("services", self._name, "restart"), RESTARTED_ANYWAY)
+                self._project.warn(("services", self._name, "restart"), RESTARTED_ANYWAY)
             return None
         if match[1] == "on-failure":
             return {"Condition": "on-failure", "MaxAttempts": int(match[2] or 0)}

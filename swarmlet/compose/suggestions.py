@@ -14,9 +14,9 @@ _PREFIX_LEAST = 3
 def nearest(key: str, known: Iterable[str]) -> str:
     """The known key that is most similar to `key`, or "" if none is."""
     by_form = {_plain(name): name for name in known}
-    wanted = _plain(key)
-    likest = difflib.get_close_matches(wanted, by_form, n=1, cutoff=_LIKENESS_LEAST)
-    longer = [form for form in by_form if form.startswith(wanted)] if len(wanted) >= _PREFIX_LEAST else []
+    desired = _plain(key)
+    likest = difflib.get_close_matches(desired, by_form, n=1, cutoff=_LIKENESS_LEAST)
+    longer = [form for form in by_form if form.startswith(desired)] if len(desired) >= _PREFIX_LEAST else []
     return next((by_form[form] for form in (*likest, *sorted(longer, key=len, reverse=True))), "")
 
 

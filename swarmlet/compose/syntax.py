@@ -13,12 +13,12 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.ports import parse_port
 from swarmlet.compose.field_types import (
     Count,
+    FieldType,
     Flag,
     Items,
-    Kind,
+    Location,
     Named,
     Pairs,
-    Place,
     Record,
     Text,
     Value,
@@ -72,10 +72,10 @@ def split_command(text: str) -> list[str]:
     return words if word is None else [*words, "".join(word)]
 
 
-class Command(Kind):
+class Command(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Place) -> list[str]:
+    def read(self, value: Any, place: Location) -> list[str]:
         if value is None:
             return []
         if not isinstance(value, str):
@@ -83,17 +83,17 @@ class Command(Kind):
         try:
             return split_command(value)
         except ValueError as error:
-            raise place.misfit(f"is not a valid command: {error}") from None
+            raise place.error(f"is not a valid command: {error}") from None
 
 
-class HealthTest(Kind):
+class HealthTest(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Place) -> list[str]:
+    def read(self, value: Any, place: Location) -> list[str]:
         if not isinstance(value, str):
             return Items(Text()).read(value, place)
         if value == "NONE":
-            place.surprise(NONE_AS_COMMAND)
+            place.warn(NONE_AS_COMMAND)
         return ["CMD-SHELL", value]
 
 
@@ -112,7 +112,7 @@ class Healthcheck(Record):
 class Hosts(Items):
     """`name:address`, from a list or a mapping."""
 
-    def read(self, value: Any, place: Place) -> list[str]:
+    def read(self, value: Any, place: Location) -> list[str]:
         if isinstance(value, dict):
             pairs = Pairs().read(value, place).items()
             return sorted(f"{host}:{_bare(str(address))}" for host, address in pairs)
@@ -136,19 +136,19 @@ def _bare(address: str) -> str:
 
 
 @dataclass(frozen=True)
-class TextOr(Kind):
+class TextOr(FieldType):
     """A record, or a text that `expand` turns into one; `expand` raises ValueError for invalid text."""
 
     record: Record
     expand: Callable[[str], dict[str, Any]]
 
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         if not isinstance(value, str):
             return self.record.read(value, place)
         try:
             return self.expand(value)
         except ValueError as error:
-            raise place.misfit(f"has an invalid spec: {value}: {error}") from None
+            raise place.error(f"has an invalid spec: {value}: {error}") from None
 
 
 @dataclass(frozen=True)
@@ -185,7 +185,7 @@ class FileReferences(Keyed):
 
 
 class Ports(Items):
-    def read(self, value: Any, place: Place) -> list[dict[str, Any]]:
+    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
         if isinstance(value, list):
             with located(f"{place.document.name}:{place.document.line_of(place.path)}"):
                 place.budget.ports.use(sum(map(_count_ports, value)), "counting each port of a range")
@@ -216,30 +216,30 @@ def _count_ports(entry: Any) -> int:
 
 
 @dataclass(frozen=True)
-class Port(Kind):
+class Port(FieldType):
     """An entry of `Ports`, read as a list of ports, since it may be a range."""
 
     record: Record
 
-    def read(self, value: Any, place: Place) -> list[dict[str, Any]]:
+    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
         if isinstance(value, dict):
             return self._long(value, place)
         if isinstance(value, float):
-            raise place.misfit(f'is the number {value:g}: write "HOST:CONTAINER", in quotes')
+            raise place.error(f'is the number {value:g}: write "HOST:CONTAINER", in quotes')
         if not isinstance(value, str | int) or isinstance(value, bool):
-            raise place.misfit("must be a number, a string or a mapping")
+            raise place.error("must be a number, a string or a mapping")
         Value().read(value, place)
         try:
             return [_long_port(port) for port in parse_port(str(value))]
         except ValueError as error:
-            raise place.misfit(f"is not a valid port: {error}") from None
+            raise place.error(f"is not a valid port: {error}") from None
 
-    def _long(self, entry: dict[str, Any], place: Place) -> list[dict[str, Any]]:
+    def _long(self, entry: dict[str, Any], place: Location) -> list[dict[str, Any]]:
         published = entry.get("published")
         if isinstance(published, str) and re.fullmatch(r"[0-9]{1,20}-[0-9]{1,20}", published):
             first, last = (int(end) for end in published.split("-"))
             if not first <= last <= 65535:
-                raise (place / "published").misfit("is not a valid port range")
+                raise (place / "published").error("is not a valid port range")
             return [self.record.read({**entry, "published": port}, place) for port in range(first, last + 1)]
         return [self.record.read(entry, place)]
 
@@ -291,7 +291,7 @@ def split_volume(spec: str) -> dict[str, Any]:
 class Attachments(Named):
     """The networks of a service; None for one without settings."""
 
-    def read(self, value: Any, place: Place) -> dict[str, Any]:
+    def read(self, value: Any, place: Location) -> dict[str, Any]:
         if isinstance(value, list):
             return dict.fromkeys(Items(Text()).read(value, place))
         return {name: settings or None for name, settings in super().read(value, place).items()}
@@ -304,10 +304,10 @@ class Attachments(Named):
         return {name: settings or base.get(name) for name, settings in super().extend(base, own).items()}
 
 
-class Ulimit(Kind):
+class Ulimit(FieldType):
     """One number for both limits, or one for each."""
 
-    def read(self, value: Any, place: Place) -> Any:
+    def read(self, value: Any, place: Location) -> Any:
         number = Count(least=-1)
         if isinstance(value, dict):
             return Record({"soft": number, "hard": number}, required=("soft", "hard")).read(value, place)
@@ -335,7 +335,7 @@ class Spread(Text):
 class Dependencies(Named):
     """The services that a service depends on, and the condition for each."""
 
-    def read(self, value: Any, place: Place) -> dict[str, Any]:
+    def read(self, value: Any, place: Location) -> dict[str, Any]:
         if isinstance(value, list):
             return {name: {"condition": "service_started"} for name in Items(Text()).read(value, place)}
         return super().read(value, place)
@@ -355,10 +355,10 @@ def _differ_in_driver(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     return "driver" in one and "driver" in other and one["driver"] != other["driver"]
 
 
-class External(Kind):
+class External(FieldType):
     """Whether the object is created outside the stack. The older form, `{name: ...}`, stays a mapping."""
 
-    def read(self, value: Any, place: Place) -> bool | dict[str, Any]:
+    def read(self, value: Any, place: Location) -> bool | dict[str, Any]:
         if isinstance(value, dict):
             return Record({"name": Text()}).read(value, place) or True
         return Flag().read(value, place)

@@ -161,7 +161,7 @@ def parse(text: str, name: str, budget: Budget | None = None) -> Document:
             next_line=next_line,
         )
     except yaml.MarkedYAMLError as error:
-        raise ComposeError(f"{name}:{_told(error, text)}") from None
+        raise ComposeError(f"{name}:{_format_error(error, text)}") from None
     except (yaml.YAMLError, UnicodeError) as error:
         raise ComposeError(f"{name}: {str(error).partition(chr(10))[0]}") from None
     except RecursionError:
@@ -214,7 +214,7 @@ def _first_document(loader: Any) -> tuple[yaml.Node | None, int]:
     return root, first.start_mark.line + 1 if first is not None and getattr(first, "value", True) else 0
 
 
-def _told(error: yaml.MarkedYAMLError, text: str) -> str:
+def _format_error(error: yaml.MarkedYAMLError, text: str) -> str:
     """The line, and what is wrong there."""
     marks = [mark for mark in (error.problem_mark, error.context_mark) if mark]
     lines = text.split("\n")

@@ -12,10 +12,10 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.store.tables import Tables
 from swarmlet.util.task_set import cancel
 
-ANSWERS_WAITING_MAX = 64
-ANSWER_SECONDS_MAX = 600.0
+PENDING_RESPONSES_MAX = 64
+RESPONSE_TIMEOUT_SECONDS = 600.0
 """The timeout for a node that has much to count or to remove."""
-ASK_AGAIN_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 """The pause after an error: a node that refuses does so at once, and perhaps for long."""
 
 N = TypeVar("N", pb.NodeDiskUsage, pb.NodePruned)
@@ -41,7 +41,7 @@ class AgentCaller(Protocol):
         """Waits until the node can be called; False if it is down or, with `is_patient`, once removed."""
 
 
-async def ask_all(
+async def request_all(
     agents: AgentCaller,
     node_ids: Sequence[str],
     request: pb.AgentCall,
@@ -53,31 +53,33 @@ async def ask_all(
     `follow` returns the nodes that are to be asked by now: those that come later are asked too.
     """
     coming: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | None] = asyncio.Queue(
-        ANSWERS_WAITING_MAX
+        PENDING_RESPONSES_MAX
     )
 
-    async def ask(node_id: str) -> None:
+    async def send_request(node_id: str) -> None:
         while True:
             try:
-                async with aclosing(agents.call(node_id, request, seconds=ANSWER_SECONDS_MAX)) as answers:
-                    async for answer in answers:
-                        await coming.put((node_id, answer))
+                async with aclosing(
+                    agents.call(node_id, request, seconds=RESPONSE_TIMEOUT_SECONDS)
+                ) as responses:
+                    async for response in responses:
+                        await coming.put((node_id, response))
             except SwarmletError as error:
                 await coming.put((node_id, error))
             if follow is None:
                 return
-            await asyncio.sleep(ASK_AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
             if not await agents.connected(node_id, is_patient=True):
                 return
 
     async def ask_everybody() -> None:
-        calls = {node_id: asyncio.create_task(ask(node_id)) for node_id in node_ids}
+        calls = {node_id: asyncio.create_task(send_request(node_id)) for node_id in node_ids}
         try:
             while running := [call for call in calls.values() if not call.done()]:
-                await asyncio.wait(running, timeout=None if follow is None else ASK_AGAIN_SECONDS)
+                await asyncio.wait(running, timeout=None if follow is None else RETRY_SECONDS)
                 for node_id in () if follow is None else follow():
                     if node_id not in calls:
-                        calls[node_id] = asyncio.create_task(ask(node_id))
+                        calls[node_id] = asyncio.create_task(send_request(node_id))
             await asyncio.gather(*calls.values())
         finally:
             await cancel(*calls.values())
@@ -85,22 +87,22 @@ async def ask_all(
 
     asking = asyncio.create_task(ask_everybody())
     try:
-        while (answer := await coming.get()) is not None:
-            yield answer
+        while (response := await coming.get()) is not None:
+            yield response
     finally:
         await cancel(asking)
 
 
-async def ask_each(
-    view: Tables, agents: AgentCaller, request: pb.AgentCall, answer_of: Callable[[pb.AgentAnswer], N]
+async def request_each(
+    view: Tables, agents: AgentCaller, request: pb.AgentCall, response_of: Callable[[pb.AgentAnswer], N]
 ) -> AsyncGenerator[N, None]:
     """One answer per node, with the node's id; it has the error if the node fails."""
-    async with aclosing(ask_all(agents, [node.id for node in view.nodes], request)) as answers:
-        async for node_id, answer in answers:
-            if isinstance(answer, SwarmletError):
-                found = answer_of(pb.AgentAnswer())
-                found.error = str(answer)
+    async with aclosing(request_all(agents, [node.id for node in view.nodes], request)) as responses:
+        async for node_id, response in responses:
+            if isinstance(response, SwarmletError):
+                found = response_of(pb.AgentAnswer())
+                found.error = str(response)
             else:
-                found = answer_of(answer)
+                found = response_of(response)
             found.node_id = node_id
             yield found

@@ -1,7 +1,7 @@
 """What the parts of `Control` share: how they write to the store, and how they show its objects.
 
 A write is done once per operation id, on the leader, and never based on old state. Every object that
-control returns passes `Part._prepare`: it removes secrets, and adds what only this manager knows.
+control returns passes `ControlBase._prepare`: it removes secrets, and adds what only this manager knows.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.ca.root import CERT_EXPIRY_MIN
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader
-from swarmlet.raft.consensus import Agreement
+from swarmlet.raft.consensus import Consensus
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T
 
@@ -34,10 +34,10 @@ OBJECTS_AT_A_TIME = 500
 
 
 @dataclass(eq=False, repr=False)
-class Part(ControlInterface):
+class ControlBase(ControlInterface):
     store: Store
     _: KW_ONLY
-    agreement: Agreement
+    consensus: Consensus
     now: Callable[[], datetime]
     """UTC."""
     rng: random.Random
@@ -46,9 +46,9 @@ class Part(ControlInterface):
     """For join tokens, which must not be predictable from public ids. Set in simulations only."""
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
 
-    def _operation_id(self, asked: str) -> str:
+    def _operation_id(self, requested: str) -> str:
         """The caller's operation id, or a new one if it is empty."""
-        return asked or new_id(self.rng)
+        return requested or new_id(self.rng)
 
     async def _commit(self, operation_id: str, change: Callable[[Transaction], None]) -> int:
         """Commits the changes of `change`; returns the raft index from which they are visible.
@@ -58,8 +58,8 @@ class Part(ControlInterface):
         Raises what `change` raises, NotLeader, Unavailable or UnknownOutcome.
         """
         operation_id = self._operation_id(operation_id)
-        if not self.agreement.is_leader:
-            raise not_leader(self.agreement)
+        if not self.consensus.is_leader:
+            raise not_leader(self.consensus)
 
         before = self.store.applied_index
         refusal: SwarmletError | None = None
@@ -72,7 +72,7 @@ class Part(ControlInterface):
         if self.store.operation_index(operation_id) is None:
             # A leader that was replaced without noticing must not answer from its old state, neither with a
             # refusal nor with success.
-            await self.agreement.barrier()
+            await self.consensus.barrier()
             if self.store.applied_index != before:
                 # The result is final now: this state is newer than the call.
                 await self.store.update(change, operation_id=operation_id)
@@ -118,29 +118,29 @@ class Part(ControlInterface):
             case pb.Network():
                 value.ClearField("next_places")
             case pb.Node():
-                self._tell_manager_status(value)
+                self._set_manager_status(value)
             case _:
                 pass
 
-    def _tell_manager_status(self, node: pb.Node) -> None:
+    def _set_manager_status(self, node: pb.Node) -> None:
         """Replaces the stored status of a manager by the present one."""
         stored = node.manager_status.reachability
         node.ClearField("manager_status")
-        member = next((m for m in self.agreement.members if m.node_id == node.id), None)
+        member = next((m for m in self.consensus.members if m.node_id == node.id), None)
         if member is None:
             return
-        leader = self.agreement.leader
+        leader = self.consensus.leader
         node.manager_status.addr = member.address
         node.manager_status.leader = leader is not None and leader.node_id == node.id
         node.manager_status.reachability = self._reachability(node, stored)
 
     def _reachability(self, node: pb.Node, stored: pb.Reachability.ValueType) -> pb.Reachability.ValueType:
-        if node.id == self.agreement.node_id:
+        if node.id == self.consensus.node_id:
             return pb.REACHABILITY_REACHABLE
-        if self.agreement.is_leader:
-            reached = node.id in self.agreement.reachable()
+        if self.consensus.is_leader:
+            reached = node.id in self.consensus.reachable()
             return pb.REACHABILITY_REACHABLE if reached else pb.REACHABILITY_UNREACHABLE
-        if self.agreement.leader is None and node.id in self.agreement.unreachable():
+        if self.consensus.leader is None and node.id in self.consensus.unreachable():
             return pb.REACHABILITY_UNREACHABLE
         # Only the leader is connected to all managers; others rely on what the leader has stored.
         lost = node.status.state == pb.NODE_STATE_DOWN or stored == pb.REACHABILITY_UNREACHABLE

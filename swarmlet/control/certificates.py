@@ -20,7 +20,7 @@ from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, ro
 from swarmlet.control.bootstrap import inherit_labels, new_node
 from swarmlet.control.leader_only import not_leader
 from swarmlet.control.resources.clusters import the_cluster
-from swarmlet.raft.consensus import Agreement
+from swarmlet.raft.consensus import Consensus
 from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.authorization import Peer
 
@@ -33,7 +33,7 @@ class CertificateAuthority:
     _: KW_ONLY
     now: Callable[[], datetime]
     """UTC."""
-    agreement: Agreement
+    consensus: Consensus
     managers: Callable[[], Sequence[pb.ManagerAddress]]
     """The managers' addresses, for joining nodes."""
 
@@ -45,8 +45,8 @@ class CertificateAuthority:
         VersionTooOld for a manager that could not follow the others, InvalidArgument, NotLeader,
         Unavailable or UnknownOutcome.
         """
-        if not self.agreement.is_leader:
-            raise not_leader(self.agreement)
+        if not self.consensus.is_leader:
+            raise not_leader(self.consensus)
         cluster = the_cluster(self.store.view)
         role = tokens.role_for(request.token, cluster.join_tokens)
         if role is None:
@@ -91,7 +91,7 @@ class CertificateAuthority:
         Unavailable or UnknownOutcome.
         """
         # A leader that was replaced without noticing might sign with a root that was replaced too.
-        await self.agreement.barrier()
+        await self.consensus.barrier()
         cluster = the_cluster(self.store.view)
         node = self.store.view.nodes.get(peer.node_id)
         if node is None or peer.cluster_id != cluster.id:

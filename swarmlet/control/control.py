@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, UnknownOutcome
-from swarmlet.control.agents import AgentCaller, ask_each
+from swarmlet.control.agents import AgentCaller, request_each
 from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
 from swarmlet.control.events import EventLog
 from swarmlet.control.executions import execute, service_stats
@@ -45,7 +45,7 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         """Raises NotLeader or Unavailable if this manager cannot be sure that it leads."""
-        await self.agreement.barrier()
+        await self.consensus.barrier()
         return pb.ReadIndexResponse(index=self.store.applied_index)
 
     def pull_auth(self, service_id: str) -> bytes:
@@ -67,7 +67,7 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
         return self._once(execute(self.store.view, self.agents, requests))
 
     def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        own_id = self.agreement.node_id
+        own_id = self.consensus.node_id
         return self._collected(
             volume_calls.export_volume(self.store.view, self.agents, request, own_id=own_id)
         )
@@ -75,15 +75,15 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
     def import_volume(
         self, requests: AsyncIterator[pb.ImportVolumeRequest]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        own_id = self.agreement.node_id
+        own_id = self.consensus.node_id
         return self._once(volume_calls.import_volume(self.store.view, self.agents, requests, own_id=own_id))
 
     def remove_volume(self, request: pb.RemoveVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        own_id = self.agreement.node_id
+        own_id = self.consensus.node_id
         return self._collected(volume_calls.remove_volume(self.store, self.agents, request, own_id=own_id))
 
     def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
-        own_id = self.agreement.node_id
+        own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
@@ -91,27 +91,27 @@ class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks
 
     def disk_usage(self, request: pb.DiskUsageRequest) -> AsyncGenerator[pb.NodeDiskUsage, None]:
         call = pb.AgentCall(disk_usage=pb.DiskUsageCall(verbose=request.verbose))
-        return self._collected(ask_each(self.store.view, self.agents, call, lambda a: a.disk_usage))
+        return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.disk_usage))
 
     def prune(self, request: pb.PruneRequest) -> AsyncGenerator[pb.NodePruned, None]:
         call = pb.AgentCall(prune=request.options)
-        return self._collected(ask_each(self.store.view, self.agents, call, lambda a: a.pruned))
+        return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.pruned))
 
     async def _collected(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
         """Yields the responses, starting once the state here is as new as the call, as for any other read.
 
         Raises NotLeader or Unavailable, also before anything has started.
         """
-        await self.agreement.barrier()
-        async with aclosing(while_leading(self.agreement, responses)) as collected:
+        await self.consensus.barrier()
+        async with aclosing(while_leading(self.consensus, responses)) as collected:
             async for response in collected:
                 yield response
 
     async def _once(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
         """Raises NotLeader only before the command has started: the caller then starts it elsewhere."""
-        await self.agreement.barrier()
+        await self.consensus.barrier()
         try:
-            async with aclosing(while_leading(self.agreement, responses)) as outputs:
+            async with aclosing(while_leading(self.consensus, responses)) as outputs:
                 async for output in outputs:
                     yield output
         except NotLeader as error:

@@ -90,17 +90,17 @@ def events_of(change: Change) -> Iterator[pb.Event]:
     yield event
 
 
-def is_wanted(event: pb.Event, wanted: Wanted) -> bool:
+def is_wanted(event: pb.Event, desired: Wanted) -> bool:
     """Whether an event fits the filters; a container also by its service and node."""
     attributes = event.attributes
     exact = {"type": event.type, "event": event.action, "scope": SCOPE}
-    if any(key in wanted and value not in wanted[key] for key, value in exact.items()):
+    if any(key in desired and value not in desired[key] for key, value in exact.items()):
         return False
-    if "image" in wanted and not has_prefix(attributes.get("image", ""), wanted["image"]):
+    if "image" in desired and not has_prefix(attributes.get("image", ""), desired["image"]):
         return False
-    if not has_labels(attributes, wanted.get("label", ())):
+    if not has_labels(attributes, desired.get("label", ())):
         return False
-    return all(_is_of(event, key, wanted[key]) for key in _BY_NAME if key in wanted)
+    return all(_is_of(event, key, desired[key]) for key in _BY_NAME if key in desired)
 
 
 def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:

@@ -36,7 +36,7 @@ class EventLog:
         self._changes: deque[Change] = deque()
         self._forgotten = 0
         """The index up to which events may be missing."""
-        self._news = asyncio.Event()
+        self._updates = asyncio.Event()
         store.listen(self)
 
     def offer(self, changes: Iterable[Change]) -> None:
@@ -57,18 +57,18 @@ class EventLog:
 
         Raises InvalidArgument for an unknown filter or an invalid time.
         """
-        wanted = read_filters(request.filters, FILTERS)
+        desired = read_filters(request.filters, FILTERS)
         since_ns = _nanoseconds(request.since) if request.HasField("since") else None
         until_ns = _nanoseconds(request.until) if request.HasField("until") else None
         seen = request.after_index
         if not seen:
             seen = self._forgotten if since_ns is not None else self._store.applied_index
         while True:
-            news = self._news
+            updates = self._updates
             if seen < self._forgotten:
                 yield pb.EventsResponse(warnings=[MISSED])
             last = self._changes[-1].index if self._changes else 0
-            events = self._since(max(seen, self._forgotten), wanted)
+            events = self._since(max(seen, self._forgotten), desired)
             shown = [event for event in events if _is_between(event, since_ns, until_ns)]
             seen = max(seen, last, self._forgotten)
             if shown:
@@ -76,22 +76,22 @@ class EventLog:
             left = None if until_ns is None else until_ns / 1e9 - self._now().timestamp()
             if left is not None and left <= 0:
                 return
-            if news is self._news:
+            if updates is self._updates:
                 with suppress(TimeoutError):
                     wait_seconds = None if left is None else min(left, WAIT_SECONDS_MAX)
-                    await asyncio.wait_for(news.wait(), wait_seconds)
+                    await asyncio.wait_for(updates.wait(), wait_seconds)
 
-    def _since(self, index: int, wanted: Wanted) -> list[pb.Event]:
+    def _since(self, index: int, desired: Wanted) -> list[pb.Event]:
         newer: list[Change] = []
         for change in reversed(self._changes):
             if change.index <= index:
                 break
             newer.append(change)
-        return [e for change in reversed(newer) for e in events_of(change) if is_wanted(e, wanted)]
+        return [e for change in reversed(newer) for e in events_of(change) if is_wanted(e, desired)]
 
     def _wake(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        updates, self._updates = self._updates, asyncio.Event()
+        updates.set()
 
 
 def _nanoseconds(time: Timestamp) -> int:

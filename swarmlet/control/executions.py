@@ -13,7 +13,7 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.control.agents import AgentCaller, ask_all
+from swarmlet.control.agents import AgentCaller, request_all
 from swarmlet.control.references import find_named, find_service_or_tasks, find_slot, find_task
 from swarmlet.control.validation.privileges import check_privileges
 from swarmlet.store.tables import Tables
@@ -36,9 +36,9 @@ async def execute(
     request = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=first.spec))
     inputs = (request.input async for request in requests)
     try:
-        async with aclosing(agents.call(task.node_id, request, inputs)) as answers:
-            async for answer in answers:
-                yield answer.exec
+        async with aclosing(agents.call(task.node_id, request, inputs)) as responses:
+            async for response in responses:
+                yield response.exec
     except Unavailable as error:
         raise FailedPrecondition(
             f"node {view.hostname(task.node_id)} of task {task.name}: {error}"
@@ -49,11 +49,11 @@ async def service_stats(
     view: Tables, agents: AgentCaller, request: pb.ServiceStatsRequest
 ) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
     """The resource usage of the requested tasks, by node, once or repeatedly. Raises NotFound."""
-    asked = pb.StatsCall(follow=request.follow)
+    requested = pb.StatsCall(follow=request.follow)
     for reference in request.references:
         service, tasks = find_service_or_tasks(view, reference)
-        asked.service_ids.extend([service.id] if service else [])
-        asked.task_ids.extend(task.id for task in tasks)
+        requested.service_ids.extend([service.id] if service else [])
+        requested.task_ids.extend(task.id for task in tasks)
     # Nodes may be removed meanwhile.
     hostnames: dict[str, str] = {}
 
@@ -62,14 +62,16 @@ async def service_stats(
         hostnames.update((node_id, view.hostname(node_id)) for node_id in found if node_id not in hostnames)
         return found
 
-    call = pb.AgentCall(stats=asked)
-    async with aclosing(ask_all(agents, ready(), call, follow=ready if request.follow else None)) as answers:
-        async for node_id, answer in answers:
-            if isinstance(answer, SwarmletError):
-                yield pb.ServiceStatsResponse(warnings=[f"no stats of node {hostnames[node_id]}: {answer}"])
+    call = pb.AgentCall(stats=requested)
+    async with aclosing(
+        request_all(agents, ready(), call, follow=ready if request.follow else None)
+    ) as responses:
+        async for node_id, response in responses:
+            if isinstance(response, SwarmletError):
+                yield pb.ServiceStatsResponse(warnings=[f"no stats of node {hostnames[node_id]}: {response}"])
             else:
-                answer.stats.node_id = node_id
-                yield pb.ServiceStatsResponse(stats=answer.stats)
+                response.stats.node_id = node_id
+                yield pb.ServiceStatsResponse(stats=response.stats)
 
 
 def running_task(view: Tables, reference: str) -> pb.Task:

@@ -28,12 +28,12 @@ MODES: dict[str, str] = {
 
 def read_filters(filters: Iterable[pb.Filter], accepted: frozenset[str]) -> Wanted:
     """The values by key. Raises InvalidArgument for a key that this list does not support."""
-    wanted: dict[str, list[str]] = {}
+    desired: dict[str, list[str]] = {}
     for item in filters:
         if item.key not in accepted:
             raise InvalidArgument(f"invalid filter '{item.key}'")
-        wanted.setdefault(item.key, []).extend(item.values)
-    return wanted
+        desired.setdefault(item.key, []).extend(item.values)
+    return desired
 
 
 def has_prefix(text: str, prefixes: Sequence[str]) -> bool:
@@ -50,10 +50,10 @@ def has_labels(labels: Mapping[str, str], conditions: Sequence[str]) -> bool:
     return True
 
 
-def read_words(wanted: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
+def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
     """The values of a key whose words are fixed. Raises InvalidArgument for another word."""
     values = []
-    for word in wanted.get(key, ()):
+    for word in desired.get(key, ()):
         if word.lower() not in known:
             raise InvalidArgument(f"invalid {key} filter: '{word}'")
         values.append(known[word.lower()])

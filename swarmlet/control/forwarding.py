@@ -43,7 +43,7 @@ from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
     from swarmlet.control.control import Control
-    from swarmlet.raft.consensus import Agreement
+    from swarmlet.raft.consensus import Consensus
 
 log = structlog.get_logger(__name__)
 
@@ -74,7 +74,7 @@ class ForwardingControl(ControlInterface):
 
     control: Control
     _: KW_ONLY
-    agreement: Agreement
+    consensus: Consensus
     connect: Connect
     rng: random.Random
     options: CallOptions = field(default_factory=CallOptions)
@@ -104,14 +104,14 @@ class ForwardingControl(ControlInterface):
                 yield response
 
     async def _write(self, operation: Unary[C, D], request: C) -> D:
-        asked = copy.deepcopy(request)
-        asked.operation_id = request.operation_id or new_id(self.rng)
+        requested = copy.deepcopy(request)
+        requested.operation_id = request.operation_id or new_id(self.rng)
         deadline = self._deadline()
         is_uncertain = False
         seen = 0
         while True:
             try:
-                return await self._attempt(operation, asked, deadline)
+                return await self._attempt(operation, requested, deadline)
             except _RETRIED as error:
                 is_uncertain |= isinstance(error, (UnknownOutcome, ConnectionLost))
                 log.debug("a write is tried again", method=operation.rpc, reason=error.message)
@@ -137,7 +137,7 @@ class ForwardingControl(ControlInterface):
                 seen = await self._pause(seen, deadline, is_uncertain=False)
 
     def _leaders(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
-        if self.agreement.is_leader:
+        if self.consensus.is_leader:
             return operation.of(self.control)(request)
         return stream(getattr(self.connect(self._other_leader()), operation.rpc), request)
 
@@ -150,12 +150,12 @@ class ForwardingControl(ControlInterface):
         """Asks one leader, once: a command that was started must not be started again by another one."""
         deadline = self._deadline()
         seen = 0
-        while (leader := self.agreement.leader) is None or (
-            leader.node_id == self.agreement.node_id and not self.agreement.is_leader
+        while (leader := self.consensus.leader) is None or (
+            leader.node_id == self.consensus.node_id and not self.consensus.is_leader
         ):
             seen = await self._pause(seen, deadline, is_uncertain=False)
         try:
-            if self.agreement.is_leader:
+            if self.consensus.is_leader:
                 outputs = operation.of(self.control)(requests)
             else:
                 outputs = converse(getattr(self.connect(leader), operation.rpc), requests)
@@ -183,7 +183,7 @@ class ForwardingControl(ControlInterface):
         index = await self._agreed_index(deadline)
         try:
             async with asyncio.timeout_at(deadline):
-                await self.agreement.wait_applied(index)
+                await self.consensus.wait_applied(index)
         except TimeoutError:
             raise Unavailable(LAGS_BEHIND) from None
 
@@ -193,23 +193,23 @@ class ForwardingControl(ControlInterface):
         while True:
             try:
                 async with asyncio.timeout_at(deadline):
-                    return await self._ask_index(deadline)
+                    return await self._request_read_index(deadline)
             except TimeoutError:
                 log.debug("no leader confirmed a read in time")
             except _RETRIED as error:
                 log.debug("a read is tried again", reason=error.message)
             seen = await self._pause(seen, deadline, is_uncertain=False)
 
-    async def _ask_index(self, deadline: float) -> int:
+    async def _request_read_index(self, deadline: float) -> int:
         request = pb.ReadIndexRequest()
-        if self.agreement.is_leader:
+        if self.consensus.is_leader:
             return (await self.control.read_index(request)).index
         leader = self._other_leader()
         return (await self._attempt_elsewhere(leader, ControlInterface.read_index, request, deadline)).index
 
     async def _attempt(self, operation: Unary[C, D], request: C, deadline: float) -> D:
         """Makes one attempt; waits up to APPLIED_SECONDS until the change is visible on this manager."""
-        if not self.agreement.is_leader:
+        if not self.consensus.is_leader:
             response = await self._attempt_elsewhere(self._other_leader(), operation, request, deadline)
             await self._wait_applied(response.index)
             return response
@@ -217,7 +217,7 @@ class ForwardingControl(ControlInterface):
             async with asyncio.timeout_at(deadline):
                 return await operation.of(self.control)(request)
         except TimeoutError:
-            raise no_leader(self.agreement, self.control.store.view, is_uncertain=True) from None
+            raise no_leader(self.consensus, self.control.store.view, is_uncertain=True) from None
 
     async def _attempt_elsewhere(
         self, leader: pb.RaftMember, operation: Unary[Q, R], request: Q, deadline: float
@@ -228,17 +228,17 @@ class ForwardingControl(ControlInterface):
         """
         remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
         method: Callable[..., Awaitable[R]] = getattr(self.connect(leader), operation.rpc)
-        answer = asyncio.ensure_future(call(method, request, timeout=remaining))
-        waits: list[asyncio.Future[Any]] = [answer]
+        response = asyncio.ensure_future(call(method, request, timeout=remaining))
+        waits: list[asyncio.Future[Any]] = [response]
         try:
             # Nearly every answer comes before it is worth looking out for another leader.
             await asyncio.wait(waits, timeout=PAUSE_SECONDS)
-            if not answer.done():
+            if not response.done():
                 by_nobody = operation.handling is Handling.READ
                 waits.append(asyncio.ensure_future(self._is_succeeded(leader, by_nobody=by_nobody)))
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            if answer.done():
-                return answer.result()
+            if response.done():
+                return response.result()
             raise UnknownOutcome("another manager leads now")
         finally:
             await cancel(*waits)
@@ -247,14 +247,14 @@ class ForwardingControl(ControlInterface):
         """Returns once a manager other than `leader` leads; with `by_nobody`, also once none leads."""
         seen = 0
         while True:
-            current = self.agreement.leader
+            current = self.consensus.leader
             if by_nobody if current is None else current.node_id != leader.node_id:
                 return
-            seen = await self.agreement.leadership(seen)
+            seen = await self.consensus.leadership(seen)
 
     def _other_leader(self) -> pb.RaftMember:
-        leader = self.agreement.leader
-        if leader is None or leader.node_id == self.agreement.node_id:
+        leader = self.consensus.leader
+        if leader is None or leader.node_id == self.consensus.node_id:
             # This manager is elected, but not up to date yet; or there is no leader.
             raise NotLeader
         return leader
@@ -262,21 +262,21 @@ class ForwardingControl(ControlInterface):
     async def _pause(self, seen: int, deadline: float, *, is_uncertain: bool) -> int:
         """Waits until leadership changes, but not for long. After the deadline, raises the user's error."""
         time = asyncio.get_running_loop().time
-        if time() < deadline and not is_certainly_lost(self.agreement):
+        if time() < deadline and not is_certainly_lost(self.consensus):
             try:
                 async with asyncio.timeout_at(min(time() + PAUSE_SECONDS, deadline)):
-                    return await self.agreement.leadership(seen)
+                    return await self.consensus.leadership(seen)
             except TimeoutError:
                 # No attempt at the deadline itself: it could not be answered in time, but might be carried
                 # out.
                 if time() < deadline:
                     return seen
-        raise no_leader(self.agreement, self.control.store.view, is_uncertain=is_uncertain)
+        raise no_leader(self.consensus, self.control.store.view, is_uncertain=is_uncertain)
 
     async def _wait_applied(self, index: int) -> None:
         try:
             async with asyncio.timeout(APPLIED_SECONDS):
-                await self.agreement.wait_applied(index)
+                await self.consensus.wait_applied(index)
         except (TimeoutError, SwarmletError):
             # The write is done: an error because this manager lags behind would suggest that it is not.
             log.warning("a write is not visible here yet", index=index)

@@ -16,10 +16,10 @@ from swarmlet.control.interface import CallOptions, ControlInterface, Unary
 from swarmlet.registry.pinning import pin, warnings_of
 from swarmlet.registry.reference import ImageReference
 
-LEADERLESS_SECONDS_MAX: Final = 30.0
+LEADERLESS_TIMEOUT_SECONDS: Final = 30.0
 """How long a reader waits for a new leader."""
 _PAUSE_SECONDS: Final = 0.5
-_ATTEMPT_SECONDS_MAX: Final = 1.5 * DEADLINE_SECONDS
+_ATTEMPT_TIMEOUT_SECONDS: Final = 1.5 * DEADLINE_SECONDS
 """Calls that no leader answers have failed by then."""
 
 
@@ -36,22 +36,22 @@ class Node(Protocol):
         """Like `Daemon.control`."""
 
 
-async def ask(control: ControlInterface, name: str, **fields: Any) -> Any:
+async def send_request(control: ControlInterface, name: str, **fields: Any) -> Any:
     """The response to the operation of that name, for callers that treat several kinds of objects alike."""
     operation: Unary[Any, Any] = getattr(ControlInterface, name)
     return await operation.of(control)(operation.request(**fields))
 
 
 async def followed_logs(
-    control: Callable[[], ControlInterface], asked: pb.ServiceLogsRequest
+    control: Callable[[], ControlInterface], requested: pb.ServiceLogsRequest
 ) -> AsyncIterator[pb.ServiceLogsResponse]:
     """Yields each line once, even if the leader that collects them is lost meanwhile."""
     clock = asyncio.get_running_loop()
-    position, led_at = LogPosition(asked.options, datetime.now(UTC)), clock.time()
+    position, led_at = LogPosition(requested.options, datetime.now(UTC)), clock.time()
     request = pb.ServiceLogsRequest()
-    request.CopyFrom(asked)
+    request.CopyFrom(requested)
     while True:
-        asked_at = clock.time()
+        requested_at = clock.time()
         try:
             async with aclosing(control().service_logs(request)) as responses:
                 async for response in responses:
@@ -60,10 +60,10 @@ async def followed_logs(
                     yield pb.ServiceLogsResponse(lines=new, warnings=response.warnings)
             return
         except Unavailable:
-            if clock.time() - asked_at > _ATTEMPT_SECONDS_MAX:
+            if clock.time() - requested_at > _ATTEMPT_TIMEOUT_SECONDS:
                 # There was a leader until now, but no new line.
                 led_at = clock.time()
-            elif clock.time() - led_at > LEADERLESS_SECONDS_MAX:
+            elif clock.time() - led_at > LEADERLESS_TIMEOUT_SECONDS:
                 raise
         await asyncio.sleep(_PAUSE_SECONDS)
         request.options.CopyFrom(position.resumed())

@@ -21,15 +21,15 @@ from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOu
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA
 from swarmlet.control.interface import OPERATIONS, CallOptions, ControlInterface, Q, R, Stream, Unary
-from swarmlet.control.quorum_errors import MajorityLost, MajorityLostMeanwhile
-from swarmlet.transport.grpc_streams import End, raise_if_cancelled, sending
+from swarmlet.control.quorum_errors import QuorumLost, QuorumLostMeanwhile
+from swarmlet.transport.grpc_streams import CallStatus, raise_if_cancelled, sending
 
 log = structlog.get_logger(__name__)
 
-ANSWER_TRAILER = "swarmlet-answer"
+RESPONSE_TRAILER = "swarmlet-answer"
 """Marks errors that the other side itself returned, not gRPC after a lost connection."""
 INTERNAL_ERROR = "internal error; see the daemon's log"
-ANSWER_SECONDS_MAX = 0.5
+RESPONSE_MARGIN_SECONDS = 0.5
 """Reserved from the caller's timeout, so that the reason for a failure still reaches it."""
 
 
@@ -77,7 +77,7 @@ async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, 
 async def converse(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
     """Like `stream`, for a method that takes further requests while it answers."""
     call = method()
-    end = End(call)
+    end = CallStatus(call)
     try:
         async with sending(call, requests):
             async for response in call:
@@ -97,7 +97,7 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
     text = error.details() or ""
     if LEADER_TRAILER in trailers:
         return NotLeader(str(trailers[LEADER_TRAILER]))
-    if ANSWER_TRAILER in trailers:
+    if RESPONSE_TRAILER in trailers:
         return from_code(error.code(), text)
     if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
         # gRPC's only sign that nothing was sent is this text.
@@ -114,8 +114,8 @@ def add_control_to_server(control: ControlSource, server: grpc.aio.Server) -> No
     """Registers `control` as the service that answers on `server`."""
     servicer = SimpleNamespace()
     for operation in OPERATIONS:
-        answer = _answers if operation.is_stream else _answer
-        setattr(servicer, operation.rpc, functools.partial(answer, control, operation))
+        response = _responses if operation.is_stream else _respond
+        setattr(servicer, operation.rpc, functools.partial(response, control, operation))
     control_pb2_grpc.add_ControlServicer_to_server(cast(control_pb2_grpc.ControlServicer, servicer), server)
 
 
@@ -124,26 +124,26 @@ def _options(context: _Context) -> CallOptions:
     remaining = context.time_remaining()
     if remaining is None:
         return CallOptions(may_be_stale)
-    return CallOptions(may_be_stale, remaining - min(ANSWER_SECONDS_MAX, remaining / 2))
+    return CallOptions(may_be_stale, remaining - min(RESPONSE_MARGIN_SECONDS, remaining / 2))
 
 
-async def _answer(
+async def _respond(
     control: ControlSource,
     operation: Unary[Q, R],
     request: Q,
     context: _Context,
 ) -> R:
-    async with telling_errors(context):
+    async with reporting_errors(context):
         return await operation.of(control(_options(context)))(request)
 
 
-async def _answers(
+async def _responses(
     control: ControlSource,
     operation: Stream[Q, R],
     request: Q,
     context: _Context,
 ) -> AsyncGenerator[R, None]:
-    async with telling_errors(context):
+    async with reporting_errors(context):
         # The generator holds a subscription: it must end with the call, not at the next garbage collection.
         async with aclosing(operation.of(control(_options(context)))(request)) as responses:
             async for response in responses:
@@ -151,7 +151,7 @@ async def _answers(
 
 
 @asynccontextmanager
-async def telling_errors(
+async def reporting_errors(
     context: _Context, leader_address: Callable[[], str] = lambda: ""
 ) -> AsyncGenerator[None, None]:
     """Ends a call of any service with the block's error, as `error_of` reads it.
@@ -164,8 +164,8 @@ async def telling_errors(
         if isinstance(error, NotLeader):
             trailers = [(LEADER_TRAILER, error.leader_address or leader_address())]
         else:
-            trailers = [(ANSWER_TRAILER, "1")]
-        if isinstance(error, (MajorityLost, MajorityLostMeanwhile)):
+            trailers = [(RESPONSE_TRAILER, "1")]
+        if isinstance(error, (QuorumLost, QuorumLostMeanwhile)):
             trailers.append((MAJORITY_LOST_TRAILER, "1"))
         context.set_trailing_metadata(tuple(trailers))
         if isinstance(error, SwarmletError):

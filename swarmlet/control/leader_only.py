@@ -12,20 +12,20 @@ from typing import Any
 
 from swarmlet.api.errors import NotLeader
 from swarmlet.control.interface import R
-from swarmlet.raft.consensus import Agreement
+from swarmlet.raft.consensus import Consensus
 from swarmlet.util.task_set import cancel
 
 
-def not_leader(agreement: Agreement) -> NotLeader:
+def not_leader(consensus: Consensus) -> NotLeader:
     """The error, with the address of the manager that leads instead, if one does."""
-    return NotLeader(agreement.leader.address if agreement.leader is not None else "")
+    return NotLeader(consensus.leader.address if consensus.leader is not None else "")
 
 
-async def while_leading(agreement: Agreement, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+async def while_leading(consensus: Consensus, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
     """Yields the responses; raises NotLeader once this manager stops leading, even if it leads again."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(responses.aclose)
-        deposed = asyncio.ensure_future(_until_deposed(agreement, agreement.term))
+        deposed = asyncio.ensure_future(_until_deposed(consensus, consensus.term))
         stack.push_async_callback(cancel, deposed)
         while True:
             following: asyncio.Future[R] = asyncio.ensure_future(anext(responses))
@@ -33,7 +33,7 @@ async def while_leading(agreement: Agreement, responses: AsyncGenerator[R, None]
                 waits: list[asyncio.Future[Any]] = [following, deposed]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 if deposed.done():
-                    raise not_leader(agreement)
+                    raise not_leader(consensus)
                 try:
                     response = following.result()
                 except StopAsyncIteration:
@@ -43,7 +43,7 @@ async def while_leading(agreement: Agreement, responses: AsyncGenerator[R, None]
             yield response
 
 
-async def _until_deposed(agreement: Agreement, term: int) -> None:
+async def _until_deposed(consensus: Consensus, term: int) -> None:
     seen = 0
-    while agreement.is_leader and agreement.term == term:
-        seen = await agreement.leadership(seen)
+    while consensus.is_leader and consensus.term == term:
+        seen = await consensus.leadership(seen)

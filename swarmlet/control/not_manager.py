@@ -27,7 +27,7 @@ LOCKED = (
 )
 
 
-class AbsentControl(ControlInterface):
+class NotManagerControl(ControlInterface):
     """Refuses every method with one of the texts above.
 
     Raises Unavailable if waiting may help, FailedPrecondition if the user has to act.

@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable, UnknownOutcome
 
 if TYPE_CHECKING:
-    from swarmlet.raft.consensus import Agreement
+    from swarmlet.raft.consensus import Consensus
     from swarmlet.store.tables import Tables
 
 CERTAIN_SECONDS = 10.0
@@ -36,30 +36,30 @@ _NO_STATE = (
 )
 
 
-class MajorityLost(Unavailable):
+class QuorumLost(Unavailable):
     """This manager cannot reach enough others to elect a leader; nothing was changed."""
 
 
-class MajorityLostMeanwhile(UnknownOutcome):
+class QuorumLostMeanwhile(UnknownOutcome):
     """The majority was lost during a write, which may have been carried out."""
 
 
-def is_certainly_lost(agreement: Agreement) -> bool:
+def is_certainly_lost(consensus: Consensus) -> bool:
     """Whether a majority has been unreachable for so long that waiting for it is pointless."""
-    return lost_seconds(agreement) >= CERTAIN_SECONDS
+    return lost_seconds(consensus) >= CERTAIN_SECONDS
 
 
-def lost_seconds(agreement: Agreement) -> float:
+def lost_seconds(consensus: Consensus) -> float:
     """For how long a majority has been unreachable; 0 if it is not."""
-    if not agreement.members:
+    if not consensus.members:
         return 0.0  # A new manager that does not know the members yet.
-    lost = sorted(agreement.unreachable().values(), reverse=True)
-    enough = len(agreement.members) - _quorum(agreement.members) + 1
-    return lost[enough - 1] if agreement.leader is None and len(lost) >= enough else 0.0
+    lost = sorted(consensus.unreachable().values(), reverse=True)
+    enough = len(consensus.members) - _quorum(consensus.members) + 1
+    return lost[enough - 1] if consensus.leader is None and len(lost) >= enough else 0.0
 
 
 def no_leader(
-    agreement: Agreement,
+    consensus: Consensus,
     view: Tables,
     *,
     is_uncertain: bool,
@@ -70,23 +70,23 @@ def no_leader(
     `is_uncertain`: a write may have been carried out; `is_told_elsewhere`: the user is on another node than
     this manager.
     """
-    members = agreement.members
-    lost = agreement.unreachable()
+    members = consensus.members
+    lost = consensus.unreachable()
     is_majority_lost = len(members) - len(lost) < _quorum(members)
     if is_uncertain and not is_majority_lost:
         return UnknownOutcome(OUTCOME_UNKNOWN)
     text = f"{OUTCOME_UNKNOWN} {NO_LEADER}" if is_uncertain else NO_LEADER
     if not members:
         text = f"{text} {_NO_STATE}"
-    elif not is_majority_lost and (why := _why_none_is_elected(agreement)):
+    elif not is_majority_lost and (why := _why_none_is_elected(consensus)):
         text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
     elif lost:
         text = f"{text} {_missing(members, lost, view)}; {_remedy(members, lost)}"
     if is_told_elsewhere:
-        text = text.replace(_HERE, f"on manager {view.hostname(agreement.node_id)}")
+        text = text.replace(_HERE, f"on manager {view.hostname(consensus.node_id)}")
     if not is_majority_lost:
         return Unavailable(text)
-    return MajorityLostMeanwhile(text) if is_uncertain else MajorityLost(text)
+    return QuorumLostMeanwhile(text) if is_uncertain else QuorumLost(text)
 
 
 def _quorum(members: Sequence[pb.RaftMember]) -> int:
@@ -103,16 +103,16 @@ def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: 
     return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(listed)})"
 
 
-def _why_none_is_elected(agreement: Agreement) -> str:
+def _why_none_is_elected(consensus: Consensus) -> str:
     """For a majority that is reachable; empty while an election may just be under way."""
-    if agreement.leaderless_seconds < STALLED_SECONDS:
+    if consensus.leaderless_seconds < STALLED_SECONDS:
         return ""
-    if agreement.missing_entries:
-        cause = f"the log {_HERE} lacks {agreement.missing_entries} acknowledged entries"
+    if consensus.missing_entries:
+        cause = f"the log {_HERE} lacks {consensus.missing_entries} acknowledged entries"
     else:
         cause = "the logs of some may lack acknowledged entries"
     return (
-        f"those that answer have elected nobody for {span(agreement.leaderless_seconds)}: {cause}, and "
+        f"those that answer have elected nobody for {span(consensus.leaderless_seconds)}: {cause}, and "
         "such a manager waits for one that has them. Bring the last leader back; if it is lost for good, run "
         '"swarmlet swarm init --force-new-cluster" on the manager with the newest data'
     )

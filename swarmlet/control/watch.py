@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.store.tables import StoredObject, Tables, kind_of
 from swarmlet.store.watch import WatchOverflow
 
@@ -18,7 +18,7 @@ RESPONSE_BYTES_MAX = 1_000_000
 _Event = tuple[pb.ChangeKind.ValueType, StoredObject]
 
 
-class Watches(Part):
+class Watches(ControlBase):
     async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields responses in commit order, until the reader stops.
 

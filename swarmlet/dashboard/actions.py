@@ -20,7 +20,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.frontend import Node, ask, pin_image
+from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard import stacks
@@ -42,7 +42,7 @@ Warnings = list[str]
 
 
 @dataclass(frozen=True)
-class Asked:
+class ActionRequest:
     node: Node
     control: ControlInterface
     """Control, limited to the user's permissions."""
@@ -50,7 +50,7 @@ class Asked:
     worker: Worker
 
 
-Action = Callable[[Asked], Awaitable[Warnings]]
+Action = Callable[[ActionRequest], Awaitable[Warnings]]
 
 
 async def act(request: web.Request) -> web.Response:
@@ -64,8 +64,8 @@ async def act(request: web.Request) -> web.Response:
     action = ACTIONS.get(name)
     if action is None:
         raise InvalidArgument(f"unknown action {name!r}")
-    said = log.bind(who=access.name, peer=request.remote, do=name, asked=_noted(body))
-    said.info("the dashboard was used")
+    logger = log.bind(who=access.name, peer=request.remote, do=name, asked=_noted(body))
+    logger.info("the dashboard was used")
 
     warnings: Warnings = []
 
@@ -73,9 +73,9 @@ async def act(request: web.Request) -> web.Response:
         try:
             # Some actions begin with a registry, which control does not see.
             require_operator(access)
-            warnings.extend(await action(Asked(parts.node, control, body, parts.worker)))
+            warnings.extend(await action(ActionRequest(parts.node, control, body, parts.worker)))
         except SwarmletError as error:
-            said.info("the dashboard's change was refused", reason=error.message)
+            logger.info("the dashboard's change was refused", reason=error.message)
             raise
 
     await parts.at_work.see_through(carry_out())
@@ -101,13 +101,15 @@ async def _written(change: Callable[[], Awaitable[Any]]) -> Warnings:
 
 
 async def _changed(
-    asked: Asked, edit: Callable[[pb.ServiceSpec], None] = lambda _: None, **request: Any
+    requested: ActionRequest, edit: Callable[[pb.ServiceSpec], None] = lambda _: None, **request: Any
 ) -> Warnings:
     async def change() -> pb.UpdateServiceResponse:
-        found = await asked.control.get_service(pb.GetServiceRequest(reference=text_in(asked.body, "id")))
+        found = await requested.control.get_service(
+            pb.GetServiceRequest(reference=text_in(requested.body, "id"))
+        )
         service = found.service
         edit(service.spec)
-        return await asked.control.update_service(
+        return await requested.control.update_service(
             pb.UpdateServiceRequest(
                 service_id=service.id, version=service.version.index, spec=service.spec, **request
             )
@@ -116,8 +118,8 @@ async def _changed(
     return await _written(change)
 
 
-async def _scale(asked: Asked) -> Warnings:
-    replicas = number_in(asked.body, "replicas")
+async def _scale(requested: ActionRequest) -> Warnings:
+    replicas = number_in(requested.body, "replicas")
 
     def edit(spec: pb.ServiceSpec) -> None:
         match spec.mode.WhichOneof("mode"):
@@ -128,13 +130,13 @@ async def _scale(asked: Asked) -> Warnings:
             case _:
                 raise InvalidArgument("scale can only be used with replicated or replicated-job mode")
 
-    return await _changed(asked, edit)
+    return await _changed(requested, edit)
 
 
-async def _update(asked: Asked) -> Warnings:
+async def _update(requested: ActionRequest) -> Warnings:
     """Another image, other variables, or both: one rollout."""
-    image = text_in(asked.body, "image")
-    changed, removed = asked.body.get("set", {}), asked.body.get("remove", [])
+    image = text_in(requested.body, "image")
+    changed, removed = requested.body.get("set", {}), requested.body.get("remove", [])
     if not isinstance(changed, dict) or not isinstance(removed, list):
         raise InvalidArgument("set: expected an object; remove: expected a list")
     if any(not isinstance(text, str) for text in (*changed.values(), *removed)):
@@ -143,8 +145,10 @@ async def _update(asked: Asked) -> Warnings:
     template = pb.TaskSpec()
     if image:
         template.container_spec.image = image
-        found = await asked.control.get_service(pb.GetServiceRequest(reference=text_in(asked.body, "id")))
-        warnings = await pin_image(asked.node, template, found.service)
+        found = await requested.control.get_service(
+            pb.GetServiceRequest(reference=text_in(requested.body, "id"))
+        )
+        warnings = await pin_image(requested.node, template, found.service)
 
     def edit(spec: pb.ServiceSpec) -> None:
         container = spec.task_template.container_spec
@@ -158,33 +162,35 @@ async def _update(asked: Asked) -> Warnings:
             del container.env[:]
             container.env.extend([*kept, *added])
 
-    return [*warnings, *await _changed(asked, edit)]
+    return [*warnings, *await _changed(requested, edit)]
 
 
-async def _restart(asked: Asked) -> Warnings:
+async def _restart(requested: ActionRequest) -> Warnings:
     def edit(spec: pb.ServiceSpec) -> None:
         spec.task_template.force_update += 1
 
-    return await _changed(asked, edit)
+    return await _changed(requested, edit)
 
 
 # ---- nodes
 
 
-async def _update_node(asked: Asked) -> Warnings:
+async def _update_node(requested: ActionRequest) -> Warnings:
     """Another availability or role."""
     availabilities, roles = by_word(pb.NodeAvailability), by_word(pb.NodeRole)
-    availability, role = text_in(asked.body, "availability"), text_in(asked.body, "role")
+    availability, role = text_in(requested.body, "availability"), text_in(requested.body, "role")
     if (availability and availability not in availabilities) or (role and role not in roles):
         raise InvalidArgument("unknown availability or role")
 
     async def change() -> pb.UpdateNodeResponse:
-        node = (await asked.control.get_node(pb.GetNodeRequest(reference=text_in(asked.body, "id")))).node
+        node = (
+            await requested.control.get_node(pb.GetNodeRequest(reference=text_in(requested.body, "id")))
+        ).node
         if availability:
             node.spec.availability = availabilities[availability]
         if role:
             node.spec.role = roles[role]
-        return await asked.control.update_node(
+        return await requested.control.update_node(
             pb.UpdateNodeRequest(node_id=node.id, version=node.version.index, spec=node.spec)
         )
 
@@ -195,20 +201,22 @@ async def _update_node(asked: Asked) -> Warnings:
 
 
 def _removing(kind: str) -> Action:
-    async def remove(asked: Asked) -> Warnings:
-        force = {"force": True} if kind == "node" and asked.body.get("force") is True else {}
-        await ask(asked.control, f"remove_{kind}", **{f"{kind}_id": text_in(asked.body, "id")}, **force)
+    async def remove(requested: ActionRequest) -> Warnings:
+        force = {"force": True} if kind == "node" and requested.body.get("force") is True else {}
+        await send_request(
+            requested.control, f"remove_{kind}", **{f"{kind}_id": text_in(requested.body, "id")}, **force
+        )
         return []
 
     return remove
 
 
-async def _remove_stack(asked: Asked) -> Warnings:
+async def _remove_stack(requested: ActionRequest) -> Warnings:
     """All but the networks that tasks are still on when `until_ended` gives up."""
-    stack, control = text_in(asked.body, "id"), asked.control
+    stack, control = text_in(requested.body, "id"), requested.control
     filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
     found = {
-        kind: getattr(await ask(control, f"list_{kind}s", filters=filters), f"{kind}s")
+        kind: getattr(await send_request(control, f"list_{kind}s", filters=filters), f"{kind}s")
         for kind in ("service", "secret", "config", "network")
     }
     if not any(found.values()):
@@ -219,14 +227,14 @@ async def _remove_stack(asked: Asked) -> Warnings:
             await until_ended(control, [service.id for service in found["service"]])
         for each in objects:
             try:
-                await ask(control, f"remove_{kind}", **{f"{kind}_id": each.id})
+                await send_request(control, f"remove_{kind}", **{f"{kind}_id": each.id})
             except SwarmletError as error:
                 warnings.append(f"{each.spec.name} stays: {error.message}")
     return warnings
 
 
-async def _deploy_stack(asked: Asked) -> Warnings:
-    return await stacks.deploy(asked.body, asked.node, asked.control, asked.worker)
+async def _deploy_stack(requested: ActionRequest) -> Warnings:
+    return await stacks.deploy(requested.body, requested.node, requested.control, requested.worker)
 
 
 ACTIONS: Final[Mapping[str, Action]] = {

@@ -10,16 +10,15 @@ from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
-from swarmlet.dashboard import actions, cookies, details, shell, stacks
-from swarmlet.dashboard import websocket as tab
+from swarmlet.dashboard import actions, cookies, details, shell, stacks, websocket
 from swarmlet.dashboard.assets import Asset, Assets
-from swarmlet.dashboard.auth import Doorkeeper
+from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
 from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, Handler, guard, sign
-from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, Parts, body_of, text_in
-from swarmlet.dashboard.usage import Uses
+from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, body_of, text_in
+from swarmlet.dashboard.usage import UsagePoller
 
 _FOR_GOOD: Final = "public, max-age=31536000, immutable"
 
@@ -27,11 +26,11 @@ log = structlog.get_logger(__name__)
 
 
 def make_application(
-    node: Node, doorkeeper: Doorkeeper, assets: Assets, names: Collection[str]
+    node: Node, authenticator: Authenticator, assets: Assets, names: Collection[str]
 ) -> web.Application:
     """`names` are the host names that it accepts, besides addresses and localhost."""
     application = web.Application(middlewares=[guard(names), _answering], client_max_size=BODY_BYTES_MAX)
-    application[PARTS] = Parts(node, doorkeeper, assets, Feed(node), Uses(node))
+    application[PARTS] = AppState(node, authenticator, assets, Feed(node), UsagePoller(node))
     application.on_response_prepare.append(sign)
     application.on_shutdown.append(_end)
     application.router.add_routes(
@@ -43,7 +42,7 @@ def make_application(
             web.get("/api/stack/{name}", stacks.file),
             web.get("/api/who", details.who),
             web.get("/api/here", _here),
-            web.get("/api/tab", tab.serve),
+            web.get("/api/tab", websocket.serve),
             web.get("/api/shell", shell.serve),
             web.get("/api/inspect/{kind}/{id}", details.inspect),
             web.get("/api/logs", details.download_logs),
@@ -91,16 +90,16 @@ async def _end(application: web.Application) -> None:
 async def _login(request: web.Request) -> web.Response:
     secret = text_in(await body_of(request), "secret", length_max=PASS_LENGTH_MAX)
     cookies.require_key_of_browsers(request)
-    answer = web.json_response({})
-    cookies.set_cookie(request, answer, await request.app[PARTS].doorkeeper.enter(secret))
-    return answer
+    response = web.json_response({})
+    cookies.set_cookie(request, response, await request.app[PARTS].authenticator.enter(secret))
+    return response
 
 
 async def _logout(request: web.Request) -> web.Response:
-    await request.app[PARTS].doorkeeper.leave(cookies.credential_of(request))
-    answer = web.json_response({})
-    cookies.delete_cookie(request, answer)
-    return answer
+    await request.app[PARTS].authenticator.leave(cookies.credential_of(request))
+    response = web.json_response({})
+    cookies.delete_cookie(request, response)
+    return response
 
 
 # ---- files
@@ -108,11 +107,13 @@ async def _logout(request: web.Request) -> web.Response:
 
 async def _page(request: web.Request) -> web.Response:
     """The same document for every address: its script reads it."""
-    answer = _served(request, request.app[PARTS].assets["index.html"])
+    response = _served(request, request.app[PARTS].assets["index.html"])
     # It may find out which other manager is there, once this one is not.
     others = " ".join(["'self'", *(page["url"] for page in await other_pages(request))])
-    answer.headers["Content-Security-Policy"] = POLICY.replace("connect-src 'self'", f"connect-src {others}")
-    return answer
+    response.headers["Content-Security-Policy"] = POLICY.replace(
+        "connect-src 'self'", f"connect-src {others}"
+    )
+    return response
 
 
 async def _here(_: web.Request) -> web.Response:
@@ -121,18 +122,18 @@ async def _here(_: web.Request) -> web.Response:
 
 
 async def _shell_page(request: web.Request) -> web.Response:
-    answer = _served(request, request.app[PARTS].assets["shell.html"])
-    answer.headers["Content-Security-Policy"] = SHELL_POLICY
-    return answer
+    response = _served(request, request.app[PARTS].assets["shell.html"])
+    response.headers["Content-Security-Policy"] = SHELL_POLICY
+    return response
 
 
 async def _asset(request: web.Request) -> web.Response:
     asset = request.app[PARTS].assets.get(request.match_info["name"])
     if asset is None:
         return await _nothing(request)
-    answer = _served(request, asset)
-    answer.headers["Cache-Control"] = _FOR_GOOD
-    return answer
+    response = _served(request, asset)
+    response.headers["Cache-Control"] = _FOR_GOOD
+    return response
 
 
 async def _nothing(_: web.Request) -> web.Response:
@@ -141,9 +142,9 @@ async def _nothing(_: web.Request) -> web.Response:
 
 def _served(request: web.Request, asset: Asset) -> web.Response:
     is_packed = "gzip" in request.headers.get("Accept-Encoding", "")
-    answer = web.Response(body=asset.packed if is_packed else asset.body, content_type=asset.content_type)
-    answer.charset = "utf-8"
-    answer.headers["Vary"] = "Accept-Encoding"
+    response = web.Response(body=asset.packed if is_packed else asset.body, content_type=asset.content_type)
+    response.charset = "utf-8"
+    response.headers["Vary"] = "Accept-Encoding"
     if is_packed:
-        answer.headers["Content-Encoding"] = "gzip"
-    return answer
+        response.headers["Content-Encoding"] = "gzip"
+    return response

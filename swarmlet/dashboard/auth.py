@@ -17,8 +17,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
 from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions
-from swarmlet.dashboard import handoff_tokens as passes
-from swarmlet.dashboard.handoff_tokens import GetKey, Pass
+from swarmlet.dashboard import handoff_tokens
+from swarmlet.dashboard.handoff_tokens import GetKey, HandoffToken
 
 LINK_SECONDS: Final = 300
 SESSION_SECONDS: Final = 12 * 3600
@@ -39,7 +39,7 @@ class _Entry:
     """The digest of the access token that the session depends on."""
 
 
-class Doorkeeper:
+class Authenticator:
     def __init__(self, node: Node, shared_key: GetKey = bytes) -> None:
         """`shared_key` is one that all managers have and nobody else."""
         self._node = node
@@ -55,7 +55,7 @@ class Doorkeeper:
 
     async def enter(self, secret: str) -> str:
         """Checks a secret and returns the cookie for its user. Raises Unauthenticated."""
-        found = passes.read(secret, self._shared_key())
+        found = handoff_tokens.read(secret, self._shared_key())
         if found is not None:
             return await self._continue(found)
         if not 0 < len(secret) <= SECRET_LENGTH_MAX:
@@ -73,7 +73,7 @@ class Doorkeeper:
             # Only valid cookies take up memory.
             return
         self._sessions.pop(_digest(cookie), None)
-        self._end(_digest(cookie).hex(), time.time() + passes.PASS_SECONDS)
+        self._end(_digest(cookie).hex(), time.time() + handoff_tokens.PASS_SECONDS)
 
     async def pass_on(self, cookie: str) -> str:
         """A pass that logs the cookie's user in at other managers; empty if none can be made."""
@@ -83,7 +83,7 @@ class Doorkeeper:
         entry = self._sessions.get(digest)
         seconds = SESSION_SECONDS if entry is None else entry.ends - time.monotonic()
         token = digest if entry is None else entry.token
-        found = Pass(
+        found = HandoffToken(
             name=access.name,
             role=access.role,
             shell=access.shell,
@@ -91,9 +91,9 @@ class Doorkeeper:
             session=(token or digest).hex(),
             is_token=bool(token),
         )
-        return passes.write(found, key)
+        return handoff_tokens.write(found, key)
 
-    async def _continue(self, found: Pass) -> str:
+    async def _continue(self, found: HandoffToken) -> str:
         """Another manager's session goes on here, for as long as it would have there."""
         if found.number in self._ended or found.session in self._ended:
             raise Unauthenticated(REFUSED)

@@ -20,8 +20,8 @@ from swarmlet.dashboard.rows import service_row, task_row
 from swarmlet.manager.orchestrator.tasks import takes_tasks
 from swarmlet.util.task_set import cancel
 
-WAIT_SECONDS_MAX: Final = 120.0
-ENDING_SECONDS_MAX: Final = 30.0
+WAIT_TIMEOUT_SECONDS: Final = 120.0
+ENDING_TIMEOUT_SECONDS: Final = 30.0
 """How long the tasks of removed services are waited for."""
 _PAUSED: Final = frozenset({"paused", "rollback_paused"})
 _ROLLED_BACK: Final = frozenset({"rollback_started", "rollback_completed"})
@@ -43,7 +43,7 @@ class PageProgress:
     async def __aexit__(self, *_: object) -> None:
         await cancel(*self._watching.values())
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """The page has shown the plan."""
 
     def warn(self, text: str) -> None:
@@ -92,11 +92,11 @@ class PageProgress:
 
 
 async def until_ended(control: ControlInterface, service_ids: list[str]) -> None:
-    """Returns when no task of the removed services is left, or after ENDING_SECONDS_MAX."""
+    """Returns when no task of the removed services is left, or after ENDING_TIMEOUT_SECONDS."""
     tasks: set[str] = set()
     request = pb.WatchRequest(kinds=["task"], service_ids=service_ids)
     with suppress(TimeoutError, SwarmletError):
-        async with asyncio.timeout(ENDING_SECONDS_MAX), aclosing(control.watch(request)) as responses:
+        async with asyncio.timeout(ENDING_TIMEOUT_SECONDS), aclosing(control.watch(request)) as responses:
             async for response in responses:
                 if response.snapshot:
                     tasks.clear()
@@ -113,13 +113,13 @@ async def until_up(
     """Returns once the service's tasks are healthy or, with `must_complete`, have succeeded.
 
     `is_changed`: it was just updated, so that a rollback means that this has failed.
-    Raises FailedPrecondition with the reason after WAIT_SECONDS_MAX.
+    Raises FailedPrecondition with the reason after WAIT_TIMEOUT_SECONDS.
     """
     service: pb.Service | None = None
     tasks: dict[str, pb.Task] = {}
     nodes = {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
     try:
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
             request = pb.WatchRequest(kinds=["service", "task"], service_ids=[service_id])
             async with aclosing(control.watch(request)) as responses:
                 async for response in responses:
@@ -143,7 +143,7 @@ async def until_up(
         pass
     rows = [task_row(task) for task in tasks.values()]
     reason = "" if service is None else health_of(service_row(service), rows, time.time()).reason
-    raise FailedPrecondition(f"is not up after {WAIT_SECONDS_MAX:.0f} s{reason and f': {reason}'}")
+    raise FailedPrecondition(f"is not up after {WAIT_TIMEOUT_SECONDS:.0f} s{reason and f': {reason}'}")
 
 
 def _check_update(service: pb.Service, *, is_changed: bool) -> None:

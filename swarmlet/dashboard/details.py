@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
-from swarmlet.control.frontend import ask, followed_logs
+from swarmlet.control.frontend import followed_logs, send_request
 from swarmlet.control.interface import CallOptions
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.failover import other_pages
@@ -51,7 +51,7 @@ async def inspect(request: web.Request) -> web.Response:
     if kind not in ROWS:
         raise NotFound("no such kind of object")
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
-    stored = getattr(await ask(control, f"get_{kind}", reference=request.match_info["id"]), kind)
+    stored = getattr(await send_request(control, f"get_{kind}", reference=request.match_info["id"]), kind)
 
     def as_json() -> str:
         found = to_docker(stored)
@@ -82,7 +82,7 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
     """The whole log of a service, task or stack, as `service logs --timestamps` writes it."""
     control = await control_of(request)
     reference = request.query.get("of", "") or request.query.get("stack", "")
-    asked = logs_request(
+    requested = logs_request(
         {"of": request.query.get("of", ""), "stack": request.query.get("stack", ""), "tail": -1}
     )
     name = re.sub(r"[^\w.-]", "_", reference)[:100] or "logs"
@@ -93,7 +93,7 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
         }
     )
     try:
-        async with aclosing(followed_logs(lambda: control, asked)) as responses:  # type: ignore[type-var]
+        async with aclosing(followed_logs(lambda: control, requested)) as responses:  # type: ignore[type-var]
             async for response in responses:
                 if not answer.prepared:
                     # Not before, so that a request for an unknown service gets an error instead of a file.
@@ -117,9 +117,9 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
 async def diagnose(request: web.Request) -> web.Response:
     """The findings of `network diagnose`; takes some seconds."""
     control = await control_of(request)
-    asked = pb.DiagnoseNetworksRequest(reference=request.query.get("of", ""))
+    requested = pb.DiagnoseNetworksRequest(reference=request.query.get("of", ""))
     diagnosis = pb.NetworkDiagnosis()
-    async with aclosing(control.diagnose_networks(asked)) as responses:
+    async with aclosing(control.diagnose_networks(requested)) as responses:
         async for response in responses:
             diagnosis.MergeFrom(response.diagnosis)
     return web.json_response(

@@ -35,9 +35,9 @@ async def other_pages(request: web.Request) -> list[Row]:
     return found
 
 
-def _host_of(manager: pb.Node, own_name: str, asked: str) -> str:
+def _host_of(manager: pb.Node, own_name: str, requested: str) -> str:
     """If the page of manager "one" was opened as one.example.com, that of "two" is at two.example.com."""
-    name, _, domain = asked.partition(".")
+    name, _, domain = requested.partition(".")
     found = manager.manager_status.addr
     if name == own_name and manager.description.hostname:
         found = ".".join(filter(None, (manager.description.hostname.lower(), domain)))

@@ -23,8 +23,8 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions
 from swarmlet.dashboard.rows import ROWS, Row
-from swarmlet.dashboard.shared_poller import WhileWanted
-from swarmlet.dashboard.view_model import Picture
+from swarmlet.dashboard.shared_poller import SharedPoller
+from swarmlet.dashboard.view_model import ViewModel
 
 FRAMES_KEPT: Final = 200
 COMBINED_SECONDS: Final = 0.02
@@ -32,7 +32,7 @@ COMBINED_SECONDS: Final = 0.02
 PAUSE_SECONDS_MAX: Final = 0.25
 PAUSE_SHARE: Final = 15
 """The pause after a frame, as a multiple of its processor time: under load there are fewer frames."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """The pause between looks at the group of managers, and at problems that only show after a while."""
 _RETRY_SECONDS: Final = 1.0
 _LOADING_TURNS_MAX: Final = 50
@@ -51,20 +51,20 @@ Frame = str | bytes
 """JSON, compressed (deflate) if it is long."""
 
 
-class Feed(WhileWanted):
+class Feed(SharedPoller):
     """Call `frames` for each tab. One event loop."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(_LINGER_SECONDS)
         self._node = node
-        self._picture = Picture()
+        self._view_model = ViewModel()
         self._era = ""
         """Changes with every snapshot of the cluster: numbers of another era mean nothing."""
         self._frames: deque[Frame] = deque(maxlen=FRAMES_KEPT)
         self._number = 0
         """Of the last frame."""
         self._snapshot: tuple[int, Frame] | None = None
-        self._news = asyncio.Event()
+        self._updates = asyncio.Event()
         self._changed = asyncio.Event()
         self._lost_since = 0.0
 
@@ -75,7 +75,7 @@ class Feed(WhileWanted):
         with self.wanted():
             while True:
                 if not self._era or (era == self._era and number == self._number):
-                    await self._news.wait()
+                    await self._updates.wait()
                 elif era != self._era or not 0 < self._number - number <= len(self._frames):
                     era, number = self._era, self._number
                     yield await self._everything()
@@ -85,26 +85,26 @@ class Feed(WhileWanted):
 
     async def _everything(self) -> Frame:
         if self._snapshot is None or self._snapshot[0] != self._number:
-            text = self._sealed(self._picture.snapshot())
+            text = self._sealed(self._view_model.snapshot())
             # Several that come at once share it.
             self._snapshot = self._number, await asyncio.to_thread(packed, text)
         return self._snapshot[1]
 
-    def _sealed(self, said: str) -> str:
-        return f'{{"mark":"{self._era}.{self._number}",{said}}}'
+    def _sealed(self, message: str) -> str:
+        return f'{{"mark":"{self._era}.{self._number}",{message}}}'
 
     # ---- the work behind it
 
     def _forget(self) -> None:
         self._era, self._snapshot = "", None
-        self._picture, self._lost_since = Picture(), 0.0
+        self._view_model, self._lost_since = ViewModel(), 0.0
         self._frames.clear()
 
     async def _run(self) -> None:
         while True:
             try:
                 async with asyncio.TaskGroup() as work:
-                    for each in (self._watch(), self._look(), self._write()):
+                    for each in (self._watch(), self._poll(), self._write()):
                         work.create_task(each)
             except* Exception:
                 log.exception("the dashboard's view of the cluster failed")
@@ -118,9 +118,9 @@ class Feed(WhileWanted):
                 async with aclosing(self._node.control(_STALE).watch(request)) as responses:
                     async for response in responses:
                         if response.snapshot:
-                            self._picture, self._era = Picture(self._picture.standing), ""
+                            self._view_model, self._era = ViewModel(self._view_model.standing), ""
                         for start in range(0, max(1, len(response.events)), EVENTS_AT_ONCE):
-                            self._picture.apply(response.events[start : start + EVENTS_AT_ONCE])
+                            self._view_model.apply(response.events[start : start + EVENTS_AT_ONCE])
                             # Each time: the first frame waits until there is no more.
                             self._changed.set()
                             await asyncio.sleep(0)
@@ -128,11 +128,11 @@ class Feed(WhileWanted):
                 log.debug("the dashboard cannot watch the cluster", reason=error.message)
             await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         while True:
-            self._picture.stand(await self._standing())
+            self._view_model.stand(await self._standing())
             self._changed.set()
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _standing(self) -> Row:
         info = self._node.info()
@@ -167,27 +167,27 @@ class Feed(WhileWanted):
                     break
             self._changed.clear()
             now, used = time.monotonic(), time.thread_time()
-            is_complete = now - looked >= LOOK_SECONDS
+            is_complete = now - looked >= POLL_SECONDS
             if is_complete:
                 looked = now
-            said = self._picture.changes(time.time(), is_complete=is_complete or not self._era)
+            message = self._view_model.changes(time.time(), is_complete=is_complete or not self._era)
             if not self._era:
                 # The first frame of a new picture: everybody starts over.
                 self._era, self._number = f"{random.getrandbits(48):x}", 0
                 self._frames.clear()
                 self._snapshot = None
-                self._tell()
-            elif said:
+                self._report()
+            elif message:
                 self._number += 1
-                self._frames.append(packed(self._sealed(said)))
-                self._tell()
+                self._frames.append(packed(self._sealed(message)))
+                self._report()
             # Tabs are written to meanwhile.
             await asyncio.sleep(0)
             await asyncio.sleep(min(PAUSE_SECONDS_MAX, PAUSE_SHARE * (time.thread_time() - used)))
 
-    def _tell(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+    def _report(self) -> None:
+        updates, self._updates = self._updates, asyncio.Event()
+        updates.set()
 
 
 def packed(text: str) -> Frame:

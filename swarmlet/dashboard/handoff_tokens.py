@@ -29,7 +29,7 @@ GetKey = Callable[[], bytes]
 
 
 @dataclass(frozen=True)
-class Pass:
+class HandoffToken:
     name: str
     role: pb.AccessRole.ValueType
     shell: bool
@@ -43,13 +43,13 @@ class Pass:
     number: str = ""
 
 
-def write(found: Pass, key: bytes) -> str:
+def write(found: HandoffToken, key: bytes) -> str:
     body = asdict(found) | {"ends": time.time() + PASS_SECONDS, "number": secrets.token_hex(8)}
     text = json.dumps(body, separators=(",", ":")).encode()
     return base64.urlsafe_b64encode(_mac(text, key) + text).decode().rstrip("=")
 
 
-def read(text: str, key: bytes) -> Pass | None:
+def read(text: str, key: bytes) -> HandoffToken | None:
     """The pass in the text; None if it is invalid or has expired."""
     if not key or not _MAC_BYTES < len(text) <= PASS_LENGTH_MAX or not text.isascii():
         return None
@@ -61,7 +61,7 @@ def read(text: str, key: bytes) -> Pass | None:
     if not hmac.compare_digest(mac, _mac(body, key)):
         return None
     try:
-        known = Pass(**json.loads(body))
+        known = HandoffToken(**json.loads(body))
     except TypeError:
         # Another version's, which says other things.
         return None

@@ -153,13 +153,15 @@ def service_problem(
     down = sorted(node["name"] for node in left_on if node["state"] == "down")
 
     def problem(severity: str, title: str, since: float, reason: str = "") -> Problem:
-        said = [reason] if reason else []
+        reported = [reason] if reason else []
         if down:
-            said.append(f"It waits for {', '.join(down)} to come back, or for another node that can run it.")
+            reported.append(
+                f"It waits for {', '.join(down)} to come back, or for another node that can run it."
+            )
         if health.reason and health.reason not in reason:
-            said.append(health.reason)
+            reported.append(health.reason)
         return Problem(
-            severity, "service", service["id"], title, reason="\n".join(said), since=since, facts=facts
+            severity, "service", service["id"], title, reason="\n".join(reported), since=since, facts=facts
         )
 
     if service["iteration"] is not None:

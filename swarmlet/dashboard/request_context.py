@@ -14,12 +14,12 @@ from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl, require_operator
 from swarmlet.dashboard.assets import Assets
-from swarmlet.dashboard.auth import REFUSED, Doorkeeper
+from swarmlet.dashboard.auth import REFUSED, Authenticator
 from swarmlet.dashboard.cookies import credential_of
 from swarmlet.dashboard.feed import Feed
-from swarmlet.dashboard.usage import Uses
+from swarmlet.dashboard.usage import UsagePoller
 from swarmlet.dashboard.worker import Worker
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 BODY_BYTES_MAX: Final = 2 * 1024 * 1024
 SMALL_BODY_BYTES_MAX: Final = 16 * 1024
@@ -27,27 +27,27 @@ SMALL_BODY_BYTES_MAX: Final = 16 * 1024
 
 
 @dataclass(frozen=True)
-class Parts:
+class AppState:
     """What all requests share."""
 
     node: Node
-    doorkeeper: Doorkeeper
+    authenticator: Authenticator
     assets: Assets
     feed: Feed
-    uses: Uses
+    uses: UsagePoller
     tabs: set[web.WebSocketResponse] = field(default_factory=set)
     """All open tabs' connections, closed when the daemon stops."""
-    at_work: Background = field(default_factory=Background)
+    at_work: TaskSet = field(default_factory=TaskSet)
     """Changes that are being made."""
     worker: Worker = field(default_factory=Worker)
 
 
-PARTS: Final = web.AppKey("parts", Parts)
+PARTS: Final = web.AppKey("parts", AppState)
 
 
 async def access_of(request: web.Request) -> pb.AccessToken:
     """The user's permissions. Raises Unauthenticated."""
-    access = await request.app[PARTS].doorkeeper.who(credential_of(request))
+    access = await request.app[PARTS].authenticator.who(credential_of(request))
     if access is None:
         raise Unauthenticated(REFUSED)
     return access
@@ -55,7 +55,7 @@ async def access_of(request: web.Request) -> pb.AccessToken:
 
 async def pass_of(request: web.Request) -> str:
     """A pass that logs the user in at other managers; empty if none can be made. Raises Unauthenticated."""
-    return await request.app[PARTS].doorkeeper.pass_on(credential_of(request))
+    return await request.app[PARTS].authenticator.pass_on(credential_of(request))
 
 
 async def control_of(request: web.Request, options: CallOptions = CallOptions()) -> ControlInterface:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from swarmlet.control.frontend import Node
-    from swarmlet.dashboard.auth import Doorkeeper
+    from swarmlet.dashboard.auth import Authenticator
 
 NOWHERE: Final = "none"
 """Used instead of an address: no dashboard."""
@@ -87,7 +87,7 @@ class Dashboard:
         self._certificate: Certificate | None = None
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._renewing: asyncio.Task[None] | None = None
-        self._doorkeeper: Doorkeeper | None = None
+        self._authenticator: Authenticator | None = None
         self._runner: web.AppRunner | None = None
         self._bound = ("", 0)
         self._starting = asyncio.Lock()
@@ -97,7 +97,7 @@ class Dashboard:
         if self._address not in ("", NOWHERE):
             # The local socket is served already, so somebody may have asked for a link.
             async with self._starting:
-                if self._doorkeeper is None:
+                if self._authenticator is None:
                     await self._serve()
 
     async def stop(self) -> None:
@@ -112,11 +112,11 @@ class Dashboard:
                 "this daemon has no dashboard: it was started with --dashboard-addr none"
             )
         async with self._starting:
-            if self._doorkeeper is None:
+            if self._authenticator is None:
                 await self._serve()
             elif self._certificate is not None and self._certificate.is_provisional:
                 await self._certify()
-        assert self._doorkeeper is not None
+        assert self._authenticator is not None
         from swarmlet.dashboard.auth import LINK_SECONDS
 
         access = pb.AccessToken(name=request.name or "local user", role=request.role, shell=request.shell)
@@ -126,7 +126,7 @@ class Dashboard:
         scheme = "http" if self._certificate is None else "https"
         return pb.OpenDashboardResponse(
             # After the #: no server and no log ever sees it.
-            url=f"{scheme}://{join_address(host, port)}/login#{self._doorkeeper.link(access)}",
+            url=f"{scheme}://{join_address(host, port)}/login#{self._authenticator.link(access)}",
             fingerprint="" if self._certificate is None else self._certificate.fingerprint,
             valid_seconds=LINK_SECONDS,
         )
@@ -139,7 +139,7 @@ class Dashboard:
             if self._is_always_certified or not (host.startswith("127.") or host == "::1"):
                 await self._certify()
                 self._renewing = asyncio.create_task(self._renew(), name="dashboard certificate")
-            runner, doorkeeper = await asyncio.to_thread(
+            runner, authenticator = await asyncio.to_thread(
                 _make_runner, self._node, self._names, self._shared_key
             )
             self._runner = runner
@@ -151,7 +151,7 @@ class Dashboard:
         except BaseException:
             listener.close()
             raise
-        self._doorkeeper, self._bound = doorkeeper, (host, port)
+        self._authenticator, self._bound = authenticator, (host, port)
         log.info("the dashboard is served", address=join_address(host, port))
 
     async def _certify(self) -> None:
@@ -191,20 +191,20 @@ def _load(context: ssl.SSLContext, certificate: Certificate) -> None:
 
 def _make_runner(
     node: Node, names: tuple[str, ...], shared_key: Callable[[], bytes]
-) -> tuple[web.AppRunner, Doorkeeper]:
+) -> tuple[web.AppRunner, Authenticator]:
     """Loads the HTTP library and the pages: a third of a second."""
     from aiohttp import web
 
     from swarmlet.dashboard.application import make_application
     from swarmlet.dashboard.assets import Assets
-    from swarmlet.dashboard.auth import Doorkeeper
+    from swarmlet.dashboard.auth import Authenticator
 
-    doorkeeper = Doorkeeper(node, shared_key)
-    application = make_application(node, doorkeeper, Assets(), names)
+    authenticator = Authenticator(node, shared_key)
+    application = make_application(node, authenticator, Assets(), names)
     runner = web.AppRunner(
         application, access_log=None, handler_cancellation=True, shutdown_timeout=_STOP_SECONDS
     )
-    return runner, doorkeeper
+    return runner, authenticator
 
 
 def _parsed(address: str) -> tuple[str, int]:

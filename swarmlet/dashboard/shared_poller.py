@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from swarmlet.util.task_set import cancel
 
 
-class WhileWanted:
+class SharedPoller:
     """Runs `_run` inside of `wanted` blocks, and `linger_seconds` after the last: the next page is quick."""
 
     def __init__(self, linger_seconds: float) -> None:

@@ -14,7 +14,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
-from swarmlet.control.frontend import Node, ask, pin_image
+from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
@@ -69,7 +69,7 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
                 or template.container_spec.image != current.spec.task_template.container_spec.image
             ):
                 progress.warnings += await pin_image(node, template, current)
-        deployment = Deployment(plan, partial(ask, control), progress, is_edit=True)
+        deployment = Deployment(plan, partial(send_request, control), progress, is_edit=True)
         await deployment.run()
     if deployment.refused:
         raise FailedPrecondition("\n".join(deployment.refused.values()))
@@ -84,7 +84,7 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> Plan:
     after = await worker.run(convert, project, name)
     before = await worker.run(lambda: convert(_project(base), name))
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
-    state = await read_state(partial(ask, node.control()), after)
+    state = await read_state(partial(send_request, node.control()), after)
     return await worker.run(plan_edit, before, after, project, state)
 
 

@@ -14,7 +14,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
-from swarmlet.dashboard.shared_poller import WhileWanted
+from swarmlet.dashboard.shared_poller import SharedPoller
 
 _RETRY_SECONDS: Final = 2.0
 _OLD_SECONDS: Final = 10.0
@@ -24,7 +24,7 @@ _LINGER_SECONDS: Final = 5.0
 log = structlog.get_logger(__name__)
 
 
-class Uses(WhileWanted):
+class UsagePoller(SharedPoller):
     """Use `wanted` while a tab shows the figures."""
 
     def __init__(self, node: Node) -> None:
@@ -69,8 +69,8 @@ class Uses(WhileWanted):
     async def _run(self) -> None:
         while True:
             try:
-                asked = pb.ServiceStatsRequest(follow=True)
-                async with aclosing(self._node.control().service_stats(asked)) as responses:
+                request = pb.ServiceStatsRequest(follow=True)
+                async with aclosing(self._node.control().service_stats(request)) as responses:
                     async for response in responses:
                         if response.stats.node_id:
                             self._known[response.stats.node_id] = time.monotonic(), list(response.stats.tasks)

@@ -24,7 +24,7 @@ def dumps(value: Any) -> str:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
-class Picture:
+class ViewModel:
     """Call `apply` and `stand` with news; send tabs `changes` and `snapshot`."""
 
     def __init__(self, standing: Row = NO_STANDING) -> None:
@@ -101,18 +101,18 @@ class Picture:
         services = self._rows["service"]
         for service_id in services if is_complete else self._changed["service"] & services.keys():
             self._judge(services[service_id], now)
-        said: list[str] = []
+        rows: list[str] = []
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
             if kind == "service":
                 known = {each for each in known if self._write(kind, self._with_health(each))}
             texts = [self._texts[kind][each] for each in known]
             if texts:
-                said.append(f'"{kind}":[{",".join(texts)}]')
+                rows.append(f'"{kind}":[{",".join(texts)}]')
             ids.clear()
         gone = {kind: list(ids) for kind, ids in self._gone.items() if ids}
         self._gone = {kind: set() for kind in ROWS}
-        parts = [f'"set":{{{",".join(said)}}}'] if said else []
+        parts = [f'"set":{{{",".join(rows)}}}'] if rows else []
         if gone:
             parts.append(f'"gone":{dumps(gone)}')
         if self._is_standing_new:
@@ -126,9 +126,9 @@ class Picture:
 
     def snapshot(self) -> str:
         """Everything, as JSON; at least as new as the last `changes`."""
-        said = ",".join(f'"{kind}":[{",".join(texts.values())}]' for kind, texts in self._texts.items())
+        rows = ",".join(f'"{kind}":[{",".join(texts.values())}]' for kind, texts in self._texts.items())
         return (
-            f'"snapshot":true,"set":{{{said}}},"standing":{dumps(self.standing)},"problems":{self._problems}'
+            f'"snapshot":true,"set":{{{rows}}},"standing":{dumps(self.standing)},"problems":{self._problems}'
         )
 
     def _with_health(self, service_id: str) -> Row:

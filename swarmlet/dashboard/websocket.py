@@ -120,14 +120,14 @@ class _Tab:
 
     def _take(self, text: str) -> None:
         """Raises ValueError, KeyError or InvalidArgument for what makes no sense."""
-        asked = json.loads(text)
-        if not isinstance(asked, dict):
+        requested = json.loads(text)
+        if not isinstance(requested, dict):
             raise InvalidArgument("expected a JSON object")
-        number = number_in(asked, "id")
+        number = number_in(requested, "id")
         running = self._streams.pop(number, None)
         if running is not None:
             running.cancel()
-        if asked["do"] == "stop":
+        if requested["do"] == "stop":
             return
         if len(self._streams) >= STREAMS_MAX:
             raise InvalidArgument("too many streams")
@@ -136,7 +136,7 @@ class _Tab:
             "events": self._events,
             "use": self._use,
         }
-        task = asyncio.create_task(self._send(number, begin[asked["do"]](asked)))
+        task = asyncio.create_task(self._send(number, begin[requested["do"]](requested)))
         self._streams[number] = task
         task.add_done_callback(lambda done: self._forget(number, done))
 
@@ -162,8 +162,8 @@ class _Tab:
 
     # ---- what pages ask for
 
-    async def _logs(self, asked: Row) -> Messages:
-        request = logs_request(asked)
+    async def _logs(self, requested: Row) -> Messages:
+        request = logs_request(requested)
         async with (
             self._logs_at_once,
             aclosing(_newest_lines(followed_logs(self._control, request))) as batches,
@@ -171,9 +171,9 @@ class _Tab:
             async for batch in batches:
                 yield batch
 
-    async def _events(self, asked: Row) -> Messages:
+    async def _events(self, requested: Row) -> Messages:
         request = pb.EventsRequest()
-        request.since.FromSeconds(number_in(asked, "since", most=2**40))
+        request.since.FromSeconds(number_in(requested, "since", most=2**40))
         options = CallOptions(may_be_stale=True)
         async with aclosing(self._control(options).events(request)) as responses:
             async for response in responses:
@@ -182,8 +182,8 @@ class _Tab:
                     "warnings": [*response.warnings],
                 }
 
-    async def _use(self, asked: Row) -> Messages:
-        uses, object_id = self._request.app[PARTS].uses, text_in(asked, "of")
+    async def _use(self, requested: Row) -> Messages:
+        uses, object_id = self._request.app[PARTS].uses, text_in(requested, "of")
         with uses.wanted():
             # Nodes answer once a second.
             pause = _COMBINED_SECONDS
@@ -194,9 +194,9 @@ class _Tab:
                 yield {"use": found, "at": round(time.time(), 1)}
 
 
-def logs_request(asked: Mapping[str, Any]) -> pb.ServiceLogsRequest:
+def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
     """Raises InvalidArgument."""
-    found = dict(asked)
+    found = dict(requested)
     stack = text_in(found, "stack")
     options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(found, "tail", least=-1))
     options.follow = bool(found.get("follow"))
@@ -212,7 +212,7 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
     waiting: deque[list[Any]] = deque()
     warnings: list[str] = []
     left_out = letters = 0
-    news = asyncio.Event()
+    updates = asyncio.Event()
 
     async def read() -> None:
         nonlocal left_out, letters
@@ -225,25 +225,25 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
                     letters -= len(waiting.popleft()[3])
                     left_out += 1
                 warnings.extend(response.warnings)
-                news.set()
+                updates.set()
         finally:
-            news.set()
+            updates.set()
 
     reading = asyncio.create_task(read())
     try:
         while not reading.done() or waiting or warnings or left_out:
-            await news.wait()
+            await updates.wait()
             await asyncio.sleep(0 if reading.done() else _COMBINED_SECONDS)
-            news.clear()
+            updates.clear()
             lines = [waiting.popleft() for _ in range(min(LINES_AT_ONCE, len(waiting)))]
             letters -= sum(len(line[3]) for line in lines)
-            said, missing = warnings[:], left_out
+            reported, missing = warnings[:], left_out
             warnings.clear()
             left_out = 0
             if waiting or reading.done():
-                news.set()
-            if lines or said or missing:
-                yield {"lines": lines, "warnings": said, "missing": missing}
+                updates.set()
+            if lines or reported or missing:
+                yield {"lines": lines, "warnings": reported, "missing": missing}
         await reading
     finally:
         await cancel(reading)

@@ -16,23 +16,23 @@ from swarmlet.engineapi import (
     logs,
     networks,
     nodes,
+    secrets_configs,
     services,
     swarm,
     system,
     tasks,
     volumes,
 )
-from swarmlet.engineapi import secrets_configs as payloads
 from swarmlet.engineapi.engine import ENGINES, close_engines
 from swarmlet.engineapi.node import NODE, Node, node_of
 from swarmlet.engineapi.params import BODY_BYTES_MAX
-from swarmlet.engineapi.proxy import ask_engine
-from swarmlet.engineapi.responses import Over, refusal
+from swarmlet.engineapi.proxy import send_to_engine
+from swarmlet.engineapi.responses import ClosedResponse, refusal
 from swarmlet.engineapi.services import UNCHANGED
 from swarmlet.engineapi.tasks import DISPLAYS, Displays
 from swarmlet.engineapi.versions import NEWEST, PREFIX, version_of
 from swarmlet.runtime.docker.api.connection import EngineRefused, written
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 INTERNAL_ERROR = "internal error; see the daemon's log"
 _STATUSES = {
@@ -43,11 +43,24 @@ _STATUSES = {
     "swarm is not locked": 409,
 }
 
-NOUNS = (system, services, tasks, logs, nodes, payloads, networks, swarm, images, events, containers, volumes)
+KINDS = (
+    system,
+    services,
+    tasks,
+    logs,
+    nodes,
+    secrets_configs,
+    networks,
+    swarm,
+    images,
+    events,
+    containers,
+    volumes,
+)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-_AT_WORK = web.AppKey("at_work", Background)
+_AT_WORK = web.AppKey("at_work", TaskSet)
 
 log = structlog.get_logger(__name__)
 
@@ -55,19 +68,19 @@ log = structlog.get_logger(__name__)
 def make_application(node: Node) -> web.Application:
     application = web.Application(middlewares=[_answering], client_max_size=BODY_BYTES_MAX)
     application[NODE] = node
-    application[_AT_WORK] = Background()
+    application[_AT_WORK] = TaskSet()
     application[ENGINES] = {}
     application[UNCHANGED] = {}
     application[DISPLAYS] = Displays()
     application.on_cleanup.append(close_engines)
     application.on_response_prepare.append(_sign)
-    for noun in NOUNS:
-        for method, path, handler in noun.ROUTES:
+    for kind in KINDS:
+        for method, path, handler in kind.ROUTES:
             for prefix in ("", PREFIX):
                 application.router.add_route(method, prefix + path, handler)
     for prefix in (PREFIX, ""):
         # Last, for all requests that have no route above.
-        application.router.add_route("*", prefix + "/{path:.*}", ask_engine)
+        application.router.add_route("*", prefix + "/{path:.*}", send_to_engine)
     return application
 
 
@@ -75,7 +88,7 @@ def make_application(node: Node) -> web.Application:
 async def _answering(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         version_of(request)
-        if request.method in ("GET", "HEAD") or request.match_info.handler is ask_engine:
+        if request.method in ("GET", "HEAD") or request.match_info.handler is send_to_engine:
             # An engine goes on, or stops, as it does with a client of its own.
             return await handler(request)
         return await _to_the_end(handler, request)
@@ -87,22 +100,22 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
         return refusal(error.status, error.text or error.reason)
     except ConnectionError:
         # The client is gone.
-        return Over()
+        return ClosedResponse()
     except Exception:
         log.exception("a request of a Docker client failed", method=request.method, path=request.path)
         if request.writer.output_size:
             # The client must not take half an answer for a whole one.
-            return Over()
+            return ClosedResponse()
         return refusal(500, INTERNAL_ERROR)
 
 
 async def _to_the_end(handler: Handler, request: web.Request) -> web.StreamResponse:
     """A change is made also when the client does not wait for the answer, as Docker makes it."""
 
-    async def answer() -> web.StreamResponse:
+    async def response() -> web.StreamResponse:
         return await handler(request)
 
-    return await request.app[_AT_WORK].see_through(answer())
+    return await request.app[_AT_WORK].see_through(response())
 
 
 def _status(request: web.Request, error: SwarmletError) -> int:

@@ -1,6 +1,6 @@
 """Containers belong to the node's engine; requests and answers are adapted to what a swarm's client expects.
 
-The engine does not know which containers are tasks, and has networks of its own as twins of the
+The engine does not know which containers are tasks, and has networks of its own as local networks of the
 swarm's. And the client uses at least LEAST_RECOMMENDED, while Debian's engines are older.
 """
 
@@ -20,15 +20,15 @@ from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.local_networks import (
     SWARM_ID,
     find_local,
-    find_twin,
+    find_local_network,
     for_the_engine,
     with_the_swarms_ids,
 )
-from swarmlet.engineapi.networks import twin_to_join
+from swarmlet.engineapi.networks import local_network_to_join
 from swarmlet.engineapi.node import control_of
 from swarmlet.engineapi.params import filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
-from swarmlet.engineapi.responses import answer
+from swarmlet.engineapi.responses import json_response
 from swarmlet.engineapi.versions import version_of
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
@@ -68,7 +68,7 @@ async def inspect(request: web.Request) -> web.StreamResponse:
 async def create(request: web.Request) -> web.StreamResponse:
     engine = engine_of(request, "containers")
     given = await json_of(request)
-    await _name_twins(engine, control_of(request), given)
+    await _name_local_networks(engine, control_of(request), given)
     places = _object(_object(given, "NetworkingConfig"), "EndpointsConfig")
     if places and (await engine.spoken()).newest < _EACH_NETWORK_SINCE:
         mode = _object(given, "HostConfig").get("NetworkMode")
@@ -88,7 +88,7 @@ def _object(given: dict[str, Any], key: str) -> dict[str, Any]:
     return found
 
 
-async def _name_twins(engine: Engine, control: ControlInterface, given: dict[str, Any]) -> None:
+async def _name_local_networks(engine: Engine, control: ControlInterface, given: dict[str, Any]) -> None:
     """In the place of the swarm's networks that the engine does not know, by their ids or not yet.
 
     Raises PermissionDenied where only tasks may be.
@@ -96,22 +96,27 @@ async def _name_twins(engine: Engine, control: ControlInterface, given: dict[str
     host = _object(given, "HostConfig")
     places = _object(_object(given, "NetworkingConfig"), "EndpointsConfig")
     for reference in {str(host.get("NetworkMode", "")), *places} - _OF_EVERY_ENGINE:
-        twin = await _find_twin(engine, control, reference)
-        if twin is not None:
+        local_network = await _find_local_network(engine, control, reference)
+        if local_network is not None:
             if host.get("NetworkMode") == reference:
-                host["NetworkMode"] = twin["Name"]
+                host["NetworkMode"] = local_network["Name"]
             if reference in places:
-                places[twin["Name"]] = places.pop(reference)
+                places[local_network["Name"]] = places.pop(reference)
 
 
-async def _find_twin(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any] | None:
+async def _find_local_network(
+    engine: Engine, control: ControlInterface, reference: str
+) -> dict[str, Any] | None:
     """None for the engine's own networks, and for those that may be made before the container starts."""
-    if SWARM_ID.fullmatch(reference) and (twin := await find_twin(engine, reference)) is not None:
-        return twin
+    if (
+        SWARM_ID.fullmatch(reference)
+        and (local_network := await find_local_network(engine, reference)) is not None
+    ):
+        return local_network
     if await find_local(engine, reference) is None:
         # Workers know no networks but those that their engines have.
         with contextlib.suppress(FailedPrecondition, NotFound, Unavailable):
-            return await twin_to_join(engine, control, reference)
+            return await local_network_to_join(engine, control, reference)
     return None
 
 
@@ -122,15 +127,15 @@ async def _create_then_connect(
     given["NetworkingConfig"] = {"EndpointsConfig": {first: places.pop(first)}}
     version = version_of(request)
     parameters = {key: text for key, text in request.query.items() if key in ("name", "platform")}
-    made = await engine.ask("/containers/create", version, "POST", given, **parameters)
+    made = await engine.send_request("/containers/create", version, "POST", given, **parameters)
     try:
         for network, place in places.items():
             joining = {"Container": made["Id"], "EndpointConfig": place}
-            await engine.ask(f"/networks/{network}/connect", version, "POST", joining)
+            await engine.send_request(f"/networks/{network}/connect", version, "POST", joining)
     except EngineRefused:
-        await engine.ask(f"/containers/{made['Id']}", version, "DELETE", force="1")
+        await engine.send_request(f"/containers/{made['Id']}", version, "DELETE", force="1")
         raise
-    return answer(made, 201)
+    return json_response(made, 201)
 
 
 ROUTES = (

@@ -19,9 +19,9 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.engineapi.node import node_of
 from swarmlet.engineapi.versions import NEWEST, bare_path
 from swarmlet.runtime.docker.api.connection import (
+    ApiVersions,
     Connection,
     EngineRefused,
-    SpokenVersions,
     Version,
     message_of,
     spoken_versions,
@@ -30,13 +30,13 @@ from swarmlet.runtime.docker.api.connection import (
 )
 from swarmlet.util.task_set import cancel
 
-ANSWER_SECONDS_MAX: Final = 30.0
+RESPONSE_TIMEOUT_SECONDS: Final = 30.0
 """The timeout for requests that are only part of an answer."""
 KNOWN_SECONDS: Final = 5.0
 """How long the engine's versions are cached: replacing an engine takes longer."""
 LEAST_RECOMMENDED: Final[Version] = (1, 44)
 """Some clients refuse servers with an older version."""
-RECOMMEND_SECONDS_MAX: Final = 1.0
+RECOMMEND_TIMEOUT_SECONDS: Final = 1.0
 """Clients wait for a ping for two seconds, and go on without an engine where theirs is the swarm."""
 
 
@@ -49,20 +49,20 @@ class Engine(Connection):
         super().__init__(url)
         self.builder = ""
         """Which builder clients are to use, in the engine's words, as it last said."""
-        self._spoken: asyncio.Task[SpokenVersions] | None = None
+        self._spoken: asyncio.Task[ApiVersions] | None = None
         self._known_until = 0.0
 
-    async def spoken(self) -> SpokenVersions:
+    async def spoken(self) -> ApiVersions:
         """The API versions that the engine supports. Raises Unavailable."""
         is_known = asyncio.get_running_loop().time() < self._known_until
         if self._spoken is None or (self._spoken.done() and not is_known):
             # One request for all that wait: an engine that hangs takes its time for each.
-            self._spoken = asyncio.create_task(self._ask_versions())
+            self._spoken = asyncio.create_task(self._request_versions())
         return await asyncio.shield(self._spoken)
 
-    async def _ask_versions(self) -> SpokenVersions:
+    async def _request_versions(self) -> ApiVersions:
         spoken = await spoken_versions(self.url)
-        async with self.request("GET", "/_ping", seconds_max=ANSWER_SECONDS_MAX) as pong:
+        async with self.request("GET", "/_ping", seconds_max=RESPONSE_TIMEOUT_SECONDS) as pong:
             self.builder = pong.headers.get("Builder-Version", "")
         self._known_until = asyncio.get_running_loop().time() + KNOWN_SECONDS
         return spoken
@@ -75,7 +75,7 @@ class Engine(Connection):
         spoken = await self.spoken()
         return f"/v{written(min(max(version, spoken.oldest), spoken.newest))}{path}"
 
-    async def ask(
+    async def send_request(
         self,
         path: str,
         version: Version = NEWEST,
@@ -88,15 +88,15 @@ class Engine(Connection):
         data = json.dumps(body).encode() if body is not None else None
         headers = [("Content-Type", "application/json")] if body is not None else []
         async with self.request(
-            method, target, headers=headers, data=data, seconds_max=ANSWER_SECONDS_MAX
-        ) as answer:
+            method, target, headers=headers, data=data, seconds_max=RESPONSE_TIMEOUT_SECONDS
+        ) as response:
             try:
-                text = await answer.read()
-                if answer.ok:
+                text = await response.read()
+                if response.ok:
                     return json.loads(text) if text else None
             except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-                raise unavailable(self.url, error, ANSWER_SECONDS_MAX) from error
-        raise EngineRefused(answer.status, message_of(text) or str(answer.reason))
+                raise unavailable(self.url, error, RESPONSE_TIMEOUT_SECONDS) from error
+        raise EngineRefused(response.status, message_of(text) or str(response.reason))
 
     async def close(self) -> None:
         await cancel(self._spoken)
@@ -117,12 +117,12 @@ def engine_or_none(request: web.Request) -> Engine | None:
     return engines[url]
 
 
-def engine_of(request: web.Request, noun: str) -> Engine:
+def engine_of(request: web.Request, kind: str) -> Engine:
     """For requests that only an engine can answer; raises NoEngine."""
     engine = engine_or_none(request)
     if engine is None:
         raise NoEngine(
-            f"/{noun} is not implemented on this node: it has no Docker Engine, its tasks run as programs"
+            f"/{kind} is not implemented on this node: it has no Docker Engine, its tasks run as programs"
         )
     return engine
 
@@ -136,7 +136,7 @@ async def newest(request: web.Request) -> Version:
     if engine is None:
         return NEWEST
     with contextlib.suppress(SwarmletError, TimeoutError):
-        async with asyncio.timeout(RECOMMEND_SECONDS_MAX):
+        async with asyncio.timeout(RECOMMEND_TIMEOUT_SECONDS):
             return min(max((await engine.spoken()).newest, LEAST_RECOMMENDED), NEWEST)
     return LEAST_RECOMMENDED
 

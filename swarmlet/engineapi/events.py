@@ -17,7 +17,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
 from swarmlet.control.event_mapping import FILTERS
 from swarmlet.engineapi.engine import Engine, engine_or_none
-from swarmlet.engineapi.local_networks import for_the_engine, twins_ids
+from swarmlet.engineapi.local_networks import for_the_engine, local_network_ids
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, moment_ns
 from swarmlet.engineapi.versions import version_of
@@ -43,26 +43,26 @@ async def stream(request: web.Request) -> web.StreamResponse:
     if not has_swarm and engine_or_none(request) is None:
         # Raises the error that says why there are no events.
         await control_of(request).get_cluster(pb.GetClusterRequest())
-    answer = web.StreamResponse(headers={"Content-Type": "application/json"})
-    await answer.prepare(request)
+    response = web.StreamResponse(headers={"Content-Type": "application/json"})
+    await response.prepare(request)
     if since is not None:
         now = time.time_ns() - SETTLED_NS
         settled = now if until is None else min(now, until)
         if since <= settled:
             past = [event async for event in _both(request, filters, since, settled)]
             for event in sorted(past, key=lambda each: int(each.get("timeNano", 0))):
-                await _write(answer, event)
+                await _write(response, event)
             since = settled + 1
     if until is None or since is None or since <= until:
         async with aclosing(_both(request, filters, since, until)) as events:
             async for event in events:
-                await _write(answer, event)
-    await answer.write_eof()
-    return answer
+                await _write(response, event)
+    await response.write_eof()
+    return response
 
 
-async def _write(answer: web.StreamResponse, event: Event) -> None:
-    await answer.write(json.dumps(event, separators=(",", ":")).encode() + b"\n")
+async def _write(response: web.StreamResponse, event: Event) -> None:
+    await response.write(json.dumps(event, separators=(",", ":")).encode() + b"\n")
 
 
 async def _both(
@@ -98,17 +98,17 @@ async def _of_swarm(
     request: web.Request, filters: list[pb.Filter], since: int | None, until: int | None
 ) -> AsyncIterator[Event]:
     """Yields each event once, even if this manager loses its leader meanwhile."""
-    asked = pb.EventsRequest(filters=filters)
+    requested = pb.EventsRequest(filters=filters)
     if since is not None:
-        asked.since.FromNanoseconds(since)
+        requested.since.FromNanoseconds(since)
     if until is not None:
-        asked.until.FromNanoseconds(until)
+        requested.until.FromNanoseconds(until)
     while True:
         try:
-            async with aclosing(control_of(request).events(asked)) as responses:
+            async with aclosing(control_of(request).events(requested)) as responses:
                 async for response in responses:
                     for event in response.events:
-                        asked.after_index = event.index
+                        requested.after_index = event.index
                         # The engine reports containers itself, and more of what happens to them.
                         if event.type != _OF_CONTAINERS:
                             yield _shown(event)
@@ -136,43 +136,50 @@ async def _of_engine(
     request: web.Request, engine: Engine, filters: list[pb.Filter], since: int | None, until: int | None
 ) -> AsyncIterator[Event]:
     """Tries again while the engine does not answer, and then continues after the last event."""
-    asked = {name: _seconds(at) for name, at in (("since", since), ("until", until)) if at is not None}
+    requested = {name: _seconds(at) for name, at in (("since", since), ("until", until)) if at is not None}
     words = {each.key: list(each.values) for each in filters}
     seen = time.time_ns() if since is None else since - 1
     while True:
         try:
-            twins = await twins_ids(engine)
-            asked["filters"] = json.dumps(await for_the_engine(engine, words))
-            target = await engine.target(f"/events?{urlencode(asked)}", version_of(request))
+            local_networks = await local_network_ids(engine)
+            requested["filters"] = json.dumps(await for_the_engine(engine, words))
+            target = await engine.target(f"/events?{urlencode(requested)}", version_of(request))
             async with engine.request("GET", target) as events:
                 if events.status >= 400:
                     return
                 async for event in documents(events):
                     seen = int(event.get("timeNano", seen))
-                    shown = await _as_the_swarms(event, engine, twins) if _is_of_a_twin(event) else event
+                    shown = (
+                        await _as_the_swarms(event, engine, local_networks)
+                        if _is_of_local_network(event)
+                        else event
+                    )
                     if shown is not None:
                         yield shown
         except (SwarmletError, aiohttp.ClientError, ValueError):
             pass
         if until is not None and time.time_ns() >= until:
             return
-        asked["since"] = _seconds(seen + 1)
+        requested["since"] = _seconds(seen + 1)
         await asyncio.sleep(RETRY_SECONDS)
 
 
-def _is_of_a_twin(event: Event) -> bool:
+def _is_of_local_network(event: Event) -> bool:
     attributes = (event.get("Actor") or {}).get("Attributes") or {}
     return event.get("Type") == "network" and attributes.get("type") == networks.ENGINE_DRIVER
 
 
-async def _as_the_swarms(event: Event, engine: Engine, twins: dict[str, str]) -> Event | None:
+async def _as_the_swarms(event: Event, engine: Engine, local_networks: dict[str, str]) -> Event | None:
     """None for the creation and removal of the network, which the swarm's own events report."""
     if event.get("Action") not in ("connect", "disconnect"):
         return None
-    twin_id, attributes = event["Actor"].get("ID", ""), event["Actor"]["Attributes"]
-    if twin_id not in twins:
-        twins.update(await twins_ids(engine))
-    actor = {"ID": twins.get(twin_id, twin_id), "Attributes": attributes | {"type": networks.OVERLAY}}
+    local_network_id, attributes = event["Actor"].get("ID", ""), event["Actor"]["Attributes"]
+    if local_network_id not in local_networks:
+        local_networks.update(await local_network_ids(engine))
+    actor = {
+        "ID": local_networks.get(local_network_id, local_network_id),
+        "Attributes": attributes | {"type": networks.OVERLAY},
+    }
     return event | {"Actor": actor}
 
 

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.node import node_of
-from swarmlet.engineapi.responses import answer, refusal
+from swarmlet.engineapi.responses import json_response, refusal
 from swarmlet.engineapi.versions import version_of
 from swarmlet.registry import credentials
 from swarmlet.registry.reference import ImageReference
@@ -35,7 +35,7 @@ def pins_itself(request: web.Request) -> bool:
 
 async def inspect(request: web.Request) -> web.Response:
     # Its HTTP library takes long to import, and nodes without an engine never need it.
-    from swarmlet.registry.distribution import Credentials, RegistryAway, RegistryError, look_up
+    from swarmlet.registry.distribution import Credentials, RegistryError, RegistryUnreachable, look_up
 
     name = request.match_info["name"]
     try:
@@ -48,8 +48,8 @@ async def inspect(request: web.Request) -> web.Response:
     try:
         found = await asyncio.to_thread(look_up, reference, login)
     except RegistryError as error:
-        return refusal(503 if isinstance(error, RegistryAway) else 404, str(error))
-    return answer(
+        return refusal(503 if isinstance(error, RegistryUnreachable) else 404, str(error))
+    return json_response(
         {
             "Descriptor": {"mediaType": found.media_type, "digest": found.digest, "size": found.size_bytes},
             "Platforms": [{"os": os, "architecture": architecture} for os, architecture in found.platforms],

@@ -1,7 +1,7 @@
-"""Twins: the engine's networks that represent the swarm's on this node.
+"""Local networks: the engine's networks that represent the swarm's on this node.
 
-A network of the swarm has a twin on the engine while containers are on it, or may join it. Clients
-see only the swarm's network: in every answer the twin has its id, name and driver, and it is found
+A network of the swarm has a local network on the engine while containers are on it, or may join it. Clients
+see only the swarm's network: in every answer the local network has its id, name and driver, and it is found
 by them.
 """
 
@@ -24,7 +24,7 @@ from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
-TWIN_SECONDS_MAX: Final = 5.0
+LOCAL_NETWORK_TIMEOUT_SECONDS: Final = 5.0
 """How long a container waits for a new network: nodes get their shares of it in a moment."""
 
 
@@ -33,84 +33,105 @@ def stands_for(network: Mapping[str, Any]) -> str:
     return str((network.get("Labels") or {}).get(networks.ENGINE_NETWORK_LABEL, ""))
 
 
-def as_the_swarms(twin: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
-    """The twin described as the swarm's network, for workers. `known`: those that the node was sent."""
-    spec = known.get(stands_for(twin), pb.Network()).spec
+def as_the_swarms(local_network: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
+    """The local network described as the swarm's network, for workers. `known`: those that the node
+    was sent.
+    """
+    spec = known.get(stands_for(local_network), pb.Network()).spec
     own = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
-    driver = networks.OVERLAY if twin.get("Driver") == networks.ENGINE_DRIVER else twin.get("Driver")
+    driver = (
+        networks.OVERLAY
+        if local_network.get("Driver") == networks.ENGINE_DRIVER
+        else local_network.get("Driver")
+    )
     return {
-        **twin,
-        "Id": stands_for(twin),
+        **local_network,
+        "Id": stands_for(local_network),
         "Scope": networks.SCOPE_SWARM,
         "Driver": driver,
         "Ingress": spec.ingress,
         "Attachable": spec.attachable,
-        "Options": {k: v for k, v in (twin.get("Options") or {}).items() if not k.startswith("swarmlet.")},
-        "Labels": {k: v for k, v in (twin.get("Labels") or {}).items() if k not in own},
+        "Options": {
+            k: v for k, v in (local_network.get("Options") or {}).items() if not k.startswith("swarmlet.")
+        },
+        "Labels": {k: v for k, v in (local_network.get("Labels") or {}).items() if k not in own},
     }
 
 
 async def find_local(engine: Engine, reference: str) -> dict[str, Any] | None:
-    """The engine's network with that id or name, a twin or not; None if there is none."""
+    """The engine's network with that id or name, a local network or not; None if there is none."""
     if "/" in reference:
         return None
     try:
-        return dict(await engine.ask(f"/networks/{reference}"))
+        return dict(await engine.send_request(f"/networks/{reference}"))
     except EngineRefused as error:
         if error.status == 404:
             return None
         raise
 
 
-async def find_twin(engine: Engine, network_id: str) -> dict[str, Any] | None:
+async def find_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:
     label = f"{networks.ENGINE_NETWORK_LABEL}={network_id}"
-    found = await engine.ask("/networks", filters=json.dumps({"label": [label]}))
+    found = await engine.send_request("/networks", filters=json.dumps({"label": [label]}))
     return dict(found[0]) if found else None
 
 
 async def containers_on(engine: Engine, network_id: str) -> dict[str, Any]:
     """This node's containers on the swarm's network, by their ids."""
-    twin = await find_twin(engine, network_id)
+    local_network = await find_local_network(engine, network_id)
     # A list has no containers.
-    twin = await find_local(engine, str(twin["Id"])) if twin is not None else None
-    return (twin or {}).get("Containers") or {}
+    local_network = await find_local(engine, str(local_network["Id"])) if local_network is not None else None
+    return (local_network or {}).get("Containers") or {}
 
 
-async def find_twin_by_prefix(engine: Engine, reference: str) -> dict[str, Any] | None:
-    """The twin of the only network of the swarm whose id begins like that, with its containers."""
-    found = [twin for twin, network in (await twins_ids(engine)).items() if network.startswith(reference)]
+async def find_local_network_by_prefix(engine: Engine, reference: str) -> dict[str, Any] | None:
+    """The local network of the only network of the swarm whose id begins like that, with its containers."""
+    found = [
+        local_network
+        for local_network, network in (await local_network_ids(engine)).items()
+        if network.startswith(reference)
+    ]
     return await find_local(engine, found[0]) if len(found) == 1 else None
 
 
-async def twins_ids(engine: Engine) -> dict[str, str]:
-    """Maps the ids of twins to those of the swarm's networks."""
-    found = await engine.ask("/networks", filters=json.dumps({"label": [networks.ENGINE_NETWORK_LABEL]}))
+async def local_network_ids(engine: Engine) -> dict[str, str]:
+    """Maps the ids of local networks to those of the swarm's networks."""
+    found = await engine.send_request(
+        "/networks", filters=json.dumps({"label": [networks.ENGINE_NETWORK_LABEL]})
+    )
     return {each["Id"]: stands_for(each) for each in found}
 
 
 async def with_the_swarms_ids(engine: Engine, text: bytes) -> bytes:
-    """The engine's description of containers, with the ids of the swarm's networks instead of the twins'."""
-    for twin_id, network_id in (await twins_ids(engine)).items():
-        text = text.replace(twin_id.encode(), network_id.encode())
+    """The engine's description of containers, with the ids of the swarm's networks instead of the local
+    networks'.
+    """
+    for local_network_id, network_id in (await local_network_ids(engine)).items():
+        text = text.replace(local_network_id.encode(), network_id.encode())
     return text
 
 
 async def for_the_engine(engine: Engine, filters: dict[str, list[str]]) -> dict[str, list[str]]:
-    """Filters with the ids of twins instead of the swarm's, which the engine does not know."""
+    """Filters with the ids of local networks instead of the swarm's, which the engine does not know."""
     if not any(map(SWARM_ID.fullmatch, filters.get("network", ()))):
         return filters
-    twins = {network_id: twin_id for twin_id, network_id in (await twins_ids(engine)).items()}
-    return filters | {"network": [twins.get(each, each) for each in filters["network"]]}
+    local_networks = {
+        network_id: local_network_id
+        for local_network_id, network_id in (await local_network_ids(engine)).items()
+    }
+    return filters | {"network": [local_networks.get(each, each) for each in filters["network"]]}
 
 
-async def await_twin(engine: Engine, network_id: str) -> dict[str, Any] | None:
-    """Waits for the network's twin; None if none appears in time: then only tasks may join the network."""
+async def await_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:
+    """Waits for the network's local network; None if none appears in time: then only tasks may join the
+    network.
+    """
     made = urlencode({"filters": json.dumps({"type": ["network"], "event": ["create"]})})
     async with engine.request("GET", await engine.target(f"/events?{made}", NEWEST)) as events:
         with contextlib.suppress(TimeoutError, aiohttp.ClientError):
-            async with asyncio.timeout(TWIN_SECONDS_MAX):
-                while (twin := await find_twin(engine, network_id)) is None:
+            async with asyncio.timeout(LOCAL_NETWORK_TIMEOUT_SECONDS):
+                while (local_network := await find_local_network(engine, network_id)) is None:
                     if not await events.content.readany():
                         break
-                return twin
+                return local_network
     return None

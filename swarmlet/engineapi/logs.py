@@ -26,15 +26,15 @@ _LABEL = "com.docker.swarm."
 
 async def service_logs(request: web.Request) -> web.StreamResponse:
     options = _options(request)
-    asked = pb.GetServiceRequest(reference=request.match_info["id"])
-    service = (await control_of(request).get_service(asked)).service
+    requested = pb.GetServiceRequest(reference=request.match_info["id"])
+    service = (await control_of(request).get_service(requested)).service
     return await _send(request, service.id, options, service.spec.task_template)
 
 
 async def task_logs(request: web.Request) -> web.StreamResponse:
     options = _options(request)
-    asked = pb.GetTaskRequest(reference=request.match_info["id"])
-    task = (await control_of(request).get_task(asked)).task
+    requested = pb.GetTaskRequest(reference=request.match_info["id"])
+    task = (await control_of(request).get_task(requested)).task
     return await _send(request, task.id, options, task.spec)
 
 
@@ -71,8 +71,8 @@ async def _send(
     has_time = flag(request, "timestamps")
     warnings: dict[str, None] = {}
     try:
-        asked = pb.ServiceLogsRequest(reference=reference, options=options)
-        async for response in followed_logs(lambda: control_of(request), asked):
+        requested = pb.ServiceLogsRequest(reference=reference, options=options)
+        async for response in followed_logs(lambda: control_of(request), requested):
             warnings.update(dict.fromkeys(response.warnings))
             written = (_line(line, has_time=has_time, has_details=options.details) for line in response.lines)
             streams = (_STDERR if line.stream == pb.LOG_STREAM_STDERR else _STDOUT for line in response.lines)

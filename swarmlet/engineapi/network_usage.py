@@ -10,9 +10,9 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.control.interface import ControlInterface
 
-LEAVING_SECONDS_MAX: Final = 60.0
+LEAVING_TIMEOUT_SECONDS: Final = 60.0
 """How long the removal of a network waits for tasks of recently removed services."""
-REPORT_SECONDS_MAX: Final = 10.0
+REPORT_TIMEOUT_SECONDS: Final = 10.0
 """How long it waits until the managers know which containers have left the network."""
 
 
@@ -23,20 +23,20 @@ async def networks_in_use(control: ControlInterface) -> set[str]:
     nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
     specs = [*(service.spec.task_template for service in services), *(task.spec for task in tasks)]
     used = {attachment.target for spec in specs for attachment in spec.networks}
-    return used | {guest.network_id for node in nodes for guest in node.description.guests}
+    return used | {standalone.network_id for node in nodes for standalone in node.description.guests}
 
 
 async def wait_for_former_tasks(control: ControlInterface, network_id: str) -> None:
     """Returns when no task of a removed service is on the network, or when a present service uses it.
 
-    Also returns after LEAVING_SECONDS_MAX; control then refuses to remove the network.
+    Also returns after LEAVING_TIMEOUT_SECONDS; control then refuses to remove the network.
     """
     services: dict[str, bool] = {}
     """By id, whether it uses the network."""
     tasks: dict[str, str] = {}
     """The services' ids, by those of the tasks on the network."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(LEAVING_SECONDS_MAX):
+        async with asyncio.timeout(LEAVING_TIMEOUT_SECONDS):
             async with aclosing(control.watch(pb.WatchRequest(kinds=["service", "task"]))) as responses:
                 async for response in responses:
                     if response.snapshot:
@@ -53,19 +53,23 @@ async def wait_for_report(
 ) -> None:
     """Returns when the node is known to have no other containers on the network than those with `endpoints`.
 
-    Also returns after REPORT_SECONDS_MAX; control then refuses to remove the network.
+    Also returns after REPORT_TIMEOUT_SECONDS; control then refuses to remove the network.
     """
     with suppress(TimeoutError):
-        async with asyncio.timeout(REPORT_SECONDS_MAX):
+        async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
             async with aclosing(control.watch(pb.WatchRequest(kinds=["node"]))) as responses:
                 async for response in responses:
                     for node in (event.object.node for event in response.events):
-                        if node.id == node_id and _guests_on(node, network_id) <= endpoints:
+                        if node.id == node_id and _standalone_on(node, network_id) <= endpoints:
                             return
 
 
-def _guests_on(node: pb.Node, network_id: str) -> set[str]:
-    return {guest.endpoint_id for guest in node.description.guests if guest.network_id == network_id}
+def _standalone_on(node: pb.Node, network_id: str) -> set[str]:
+    return {
+        standalone.endpoint_id
+        for standalone in node.description.guests
+        if standalone.network_id == network_id
+    }
 
 
 def _follow(event: pb.WatchEvent, services: dict[str, bool], tasks: dict[str, str], network_id: str) -> None:

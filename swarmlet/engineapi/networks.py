@@ -24,17 +24,17 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_none
 from swarmlet.engineapi.local_networks import (
     as_the_swarms,
-    await_twin,
+    await_local_network,
     containers_on,
     find_local,
-    find_twin_by_prefix,
+    find_local_network_by_prefix,
     stands_for,
 )
 from swarmlet.engineapi.network_usage import networks_in_use, wait_for_former_tasks, wait_for_report
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
-from swarmlet.engineapi.responses import answer, done
+from swarmlet.engineapi.responses import done, json_response
 from swarmlet.engineapi.versions import version_of
 
 _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
@@ -43,7 +43,7 @@ _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
 async def list_networks(request: web.Request) -> web.Response:
     filters = filters_of(request)
     found = [*await _of_the_swarm(request, filters), *await _of_the_engine(request)]
-    return answer(found)
+    return json_response(found)
 
 
 async def _of_the_swarm(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
@@ -51,8 +51,8 @@ async def _of_the_swarm(request: web.Request, filters: list[pb.Filter]) -> list[
     if engine is not None and not node_of(request).info().control_available:
         return await _of_the_worker(request, engine, filters)
     dangling = [is_true(value) for each in filters if each.key == "dangling" for value in each.values]
-    asked = pb.ListNetworksRequest(filters=[each for each in filters if each.key != "dangling"])
-    found = list((await control.list_networks(asked)).networks)
+    requested = pb.ListNetworksRequest(filters=[each for each in filters if each.key != "dangling"])
+    found = list((await control.list_networks(requested)).networks)
     if engine is not None:
         # Every engine has its own of these.
         found = [each for each in found if not networks.is_predefined(each)]
@@ -67,13 +67,15 @@ async def _of_the_worker(
 ) -> list[dict[str, Any]]:
     """Workers know the networks that they have."""
     # The engine has another id, driver and scope for these.
-    wanted = {each.key: list(each.values) for each in filters}
-    ids, drivers, scopes = (wanted.pop(key, ()) for key in ("id", "driver", "scope"))
-    found = await engine.ask("/networks", version_of(request), filters=json.dumps(wanted))
+    desired = {each.key: list(each.values) for each in filters}
+    ids, drivers, scopes = (desired.pop(key, ()) for key in ("id", "driver", "scope"))
+    found = await engine.send_request("/networks", version_of(request), filters=json.dumps(desired))
     known = node_of(request).known_networks()
     return [
         shown
-        for shown in (as_the_swarms(twin, known) for twin in found if stands_for(twin))
+        for shown in (
+            as_the_swarms(local_network, known) for local_network in found if stands_for(local_network)
+        )
         if has_prefix(shown["Id"], ids)
         and (not drivers or shown["Driver"] in drivers)
         and (not scopes or shown["Scope"] in scopes)
@@ -89,7 +91,9 @@ async def _of_the_engine(request: web.Request) -> list[dict[str, Any]]:
     if engine is None:
         return []
     try:
-        found = await engine.ask("/networks", version_of(request), filters=request.query.get("filters", ""))
+        found = await engine.send_request(
+            "/networks", version_of(request), filters=request.query.get("filters", "")
+        )
     except Unavailable:
         # The swarm's networks are listed all the same.
         return []
@@ -106,10 +110,10 @@ async def inspect(request: web.Request) -> web.StreamResponse:
         found = await _find(request, local)
     except FailedPrecondition:
         if local is None and engine is not None:
-            local = await find_twin_by_prefix(engine, request.match_info["id"])
+            local = await find_local_network_by_prefix(engine, request.match_info["id"])
         if local is None:
             raise
-        return answer(as_the_swarms(local, node_of(request).known_networks()))
+        return json_response(as_the_swarms(local, node_of(request).known_networks()))
     shown = network_resource(found)
     # The swarm has some that are everywhere the same, such as "host", and services ask for those.
     if scope == networks.SCOPE_LOCAL and (engine is not None or shown["Scope"] != scope):
@@ -122,7 +126,7 @@ async def inspect(request: web.Request) -> web.StreamResponse:
         services = (await control.list_services(pb.ListServicesRequest())).services
         tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
         shown["Services"] = await asyncio.to_thread(network_services, found, services, tasks)
-    return answer(shown)
+    return json_response(shown)
 
 
 async def _find_local(request: web.Request) -> dict[str, Any] | None:
@@ -163,13 +167,15 @@ async def create(request: web.Request) -> web.StreamResponse:
         )
     if given.get("enableipv4") is False:
         raise InvalidArgument("IPv4 cannot be disabled in a Swarm scoped network")
-    asked = pb.CreateNetworkRequest(spec=read_resource({**given, "driver": driver}))
-    if engine is not None and (name := asked.spec.name):
+    requested = pb.CreateNetworkRequest(spec=read_resource({**given, "driver": driver}))
+    if engine is not None and (name := requested.spec.name):
         with contextlib.suppress(Unavailable):
             local = await find_local(engine, name)
             if local is not None and local["Name"] == name and not stands_for(local):
                 raise _taken(name)
-    return answer({"Id": (await control_of(request).create_network(asked)).network_id, "Warning": ""}, 201)
+    return json_response(
+        {"Id": (await control_of(request).create_network(requested)).network_id, "Warning": ""}, 201
+    )
 
 
 async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:
@@ -194,23 +200,23 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if engine is not None and local is not None and not stands_for(local):
         return await pass_on(request, engine)
     control = control_of(request)
-    asked = pb.RemoveNetworkRequest(network_id=(await _find(request, local)).id)
+    requested = pb.RemoveNetworkRequest(network_id=(await _find(request, local)).id)
     try:
-        await control.remove_network(asked)
+        await control.remove_network(requested)
     except FailedPrecondition:
         # `docker stack rm` removes the services a moment before, and does not ask again.
-        await wait_for_former_tasks(control, asked.network_id)
+        await wait_for_former_tasks(control, requested.network_id)
         if engine is not None:
             # `docker compose down` does the same with containers.
-            await _wait_for_former_containers(request, engine, asked.network_id)
-        await control.remove_network(asked)
+            await _wait_for_former_containers(request, engine, requested.network_id)
+        await control.remove_network(requested)
     return done(204)
 
 
 async def _wait_for_former_containers(request: web.Request, engine: Engine, network_id: str) -> None:
     with contextlib.suppress(Unavailable):
-        present = await containers_on(engine, network_id)
-        endpoints = {each["EndpointID"] for each in present.values()}
+        current = await containers_on(engine, network_id)
+        endpoints = {each["EndpointID"] for each in current.values()}
         await wait_for_report(control_of(request), node_of(request).info().node_id, network_id, endpoints)
 
 
@@ -219,25 +225,33 @@ async def change_members(request: web.Request) -> web.StreamResponse:
     engine = engine_of(request, "containers")
     if await find_local(engine, request.match_info["id"]) is not None:
         return await pass_on(request, engine)
-    twin = await twin_to_join(engine, control_of(request), request.match_info["id"])
-    return await pass_on(request, engine, path=f"/networks/{twin['Id']}/{request.match_info['change']}")
+    local_network = await local_network_to_join(engine, control_of(request), request.match_info["id"])
+    return await pass_on(
+        request, engine, path=f"/networks/{local_network['Id']}/{request.match_info['change']}"
+    )
 
 
-async def twin_to_join(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any]:
-    """The twin that a container of the engine may join. Raises PermissionDenied if only tasks may."""
+async def local_network_to_join(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any]:
+    """The local network that a container of the engine may join. Raises PermissionDenied if only
+    tasks may.
+    """
     try:
         network = (await control.get_network(pb.GetNetworkRequest(reference=reference))).network
     except FailedPrecondition:
         # Workers know only the networks that they have.
-        if (twin := await find_twin_by_prefix(engine, reference)) is None:
+        if (local_network := await find_local_network_by_prefix(engine, reference)) is None:
             raise
-        return twin
-    twin = await await_twin(engine, network.id) if networks.takes_guests(network) else None
-    if twin is None:
+        return local_network
+    local_network = (
+        await await_local_network(engine, network.id)
+        if networks.takes_standalone_containers(network)
+        else None
+    )
+    if local_network is None:
         raise PermissionDenied(
             f"Could not attach to network {reference}: network {network.spec.name} not manually attachable"
         )
-    return twin
+    return local_network
 
 
 async def prune(request: web.Request) -> web.Response:
@@ -248,11 +262,13 @@ async def prune(request: web.Request) -> web.Response:
     removed: list[str] = []
     if engine is not None:
         filters.setdefault("label!", []).append(networks.ENGINE_NETWORK_LABEL)
-        pruned = await engine.ask("/networks/prune", version_of(request), "POST", filters=json.dumps(filters))
+        pruned = await engine.send_request(
+            "/networks/prune", version_of(request), "POST", filters=json.dumps(filters)
+        )
         removed += pruned.get("NetworksDeleted") or ()
     if engine is None or node_of(request).info().control_available:
         removed += await _prune_the_swarms(control_of(request), conditions)
-    return answer({"NetworksDeleted": removed or None})
+    return json_response({"NetworksDeleted": removed or None})
 
 
 async def _prune_the_swarms(control: ControlInterface, conditions: PruneConditions) -> list[str]:

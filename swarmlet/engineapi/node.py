@@ -8,11 +8,11 @@ from typing import Protocol
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.control import frontend as doors
+from swarmlet.control import frontend
 from swarmlet.control.interface import ControlInterface
 
 
-class Node(doors.Node, Protocol):
+class Node(frontend.Node, Protocol):
     @property
     def engine_url(self) -> str:
         """The address of the engine that runs, or would run, the node's tasks; empty if it has none."""

@@ -11,17 +11,17 @@ from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.node import control_of
 from swarmlet.engineapi.params import filters_of, flag, json_of, object_version
-from swarmlet.engineapi.responses import answer, done, listing
+from swarmlet.engineapi.responses import done, json_response, listing
 
 
 async def list_nodes(request: web.Request) -> web.Response:
-    asked = pb.ListNodesRequest(filters=filters_of(request))
-    return await listing((await control_of(request).list_nodes(asked)).nodes, _shown)
+    requested = pb.ListNodesRequest(filters=filters_of(request))
+    return await listing((await control_of(request).list_nodes(requested)).nodes, _shown)
 
 
 async def inspect(request: web.Request) -> web.Response:
-    asked = pb.GetNodeRequest(reference=request.match_info["id"])
-    return answer(_shown((await control_of(request).get_node(asked)).node))
+    requested = pb.GetNodeRequest(reference=request.match_info["id"])
+    return json_response(_shown((await control_of(request).get_node(requested)).node))
 
 
 async def update(request: web.Request) -> web.Response:
@@ -32,14 +32,14 @@ async def update(request: web.Request) -> web.Response:
             # Left out it would mean the first of its words, and demote a manager.
             raise InvalidArgument(f'invalid {key}: ""')
     spec = from_docker(pb.NodeSpec, given)
-    asked = pb.UpdateNodeRequest(node_id=request.match_info["id"], version=version, spec=spec)
-    await control_of(request).update_node(asked)
+    requested = pb.UpdateNodeRequest(node_id=request.match_info["id"], version=version, spec=spec)
+    await control_of(request).update_node(requested)
     return done()
 
 
 async def remove(request: web.Request) -> web.Response:
-    asked = pb.RemoveNodeRequest(node_id=request.match_info["id"], force=flag(request, "force"))
-    await control_of(request).remove_node(asked)
+    requested = pb.RemoveNodeRequest(node_id=request.match_info["id"], force=flag(request, "force"))
+    await control_of(request).remove_node(requested)
     return done()
 
 

@@ -21,7 +21,7 @@ M = TypeVar("M", pb.Mount, pb.PortConfig)
 
 NEVER: Final[Version] = (9999, 0)
 
-_UNSAID: Final[tuple[tuple[str, str, Version], ...]] = (
+_PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     # Where it is, what it is called, and the first version whose clients know it.
     ("mode.replicated", "autoscale", NEVER),
     ("mode.replicated_job", "schedule", NEVER),
@@ -42,7 +42,7 @@ _UNSAID: Final[tuple[tuple[str, str, Version], ...]] = (
     ("task_template.container_spec.privileges", "no_new_privileges", (1, 44)),
     ("task_template.container_spec.healthcheck", "start_interval_ns", (1, 44)),
 )
-_UNSAID_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
+_PRESERVED_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
     ("bind_options", "create_mountpoint", (1, 42)),
     ("bind_options", "read_only_non_recursive", (1, 44)),
     ("bind_options", "read_only_force_recursive", (1, 44)),
@@ -54,37 +54,37 @@ _MOUNT_KEY = attrgetter("type", "source", "target", "read_only")
 _PORT_KEY = attrgetter("protocol", "target_port", "published_port", "publish_mode")
 
 
-def keep_unsaid(asked: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
-    """Adds to `asked` the present settings that a client of this version does not know."""
-    for path, name, known_since in _UNSAID:
+def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
+    """Adds to `requested` the present settings that a client of this version does not know."""
+    for path, name, known_since in _PRESERVED:
         if version < known_since:
-            _keep(asked, current, path.split("."), name)
-    mounts, before = (spec.task_template.container_spec.mounts for spec in (asked, current))
+            _keep(requested, current, path.split("."), name)
+    mounts, before = (spec.task_template.container_spec.mounts for spec in (requested, current))
     for mount, known_mount in _known(mounts, before, _MOUNT_KEY):
-        for path, name, known_since in _UNSAID_OF_MOUNTS:
+        for path, name, known_since in _PRESERVED_OF_MOUNTS:
             if version < known_since:
                 _keep(mount, known_mount, [path], name)
-    for port, known_port in _known(asked.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
+    for port, known_port in _known(requested.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
         for name in ("host_ip", "source"):
             _keep(port, known_port, [], name)
-    for server in asked.task_template.container_spec.dns_config.nameservers:
+    for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.
-    _keep_form(asked, current)
+    _keep_form(requested, current)
 
 
-def _keep_form(asked: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
+def _keep_form(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
     """Parts that mean what they meant stay as they are written.
 
     Some clients read a spec with its defaults and send them back: tasks need not be replaced for that.
     """
-    meant, before = _meant(asked), _meant(current)
+    meant, before = _meant(requested), _meant(current)
     for part in ("task_template", "update_config", "rollback_config", "endpoint_spec"):
         if getattr(meant, part) != getattr(before, part):
             continue
-        asked.ClearField(part)
+        requested.ClearField(part)
         if current.HasField(part):
-            getattr(asked, part).CopyFrom(getattr(current, part))
+            getattr(requested, part).CopyFrom(getattr(current, part))
 
 
 def _meant(spec: pb.ServiceSpec) -> pb.ServiceSpec:
@@ -103,23 +103,23 @@ def _meant(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     return meant
 
 
-def _keep(asked: Message, current: Message, path: list[str], name: str) -> None:
+def _keep(requested: Message, current: Message, path: list[str], name: str) -> None:
     for step in path:
         if not current.HasField(step):
             return
         oneof = current.DESCRIPTOR.fields_by_name[step].containing_oneof
-        if oneof is not None and asked.WhichOneof(oneof.name) != step:
+        if oneof is not None and requested.WhichOneof(oneof.name) != step:
             return
-        asked, current = getattr(asked, step), getattr(current, step)
-    if _has(current, name) and not _has(asked, name):
-        asked.MergeFrom(type(asked)(**{name: getattr(current, name)}))
+        requested, current = getattr(requested, step), getattr(current, step)
+    if _has(current, name) and not _has(requested, name):
+        requested.MergeFrom(type(requested)(**{name: getattr(current, name)}))
 
 
 def _has(message: Message, name: str) -> bool:
     return any(field.name == name for field, _ in message.ListFields())
 
 
-def _known(asked: Iterable[M], current: Iterable[M], key: Callable[[M], object]) -> Iterator[tuple[M, M]]:
+def _known(requested: Iterable[M], current: Iterable[M], key: Callable[[M], object]) -> Iterator[tuple[M, M]]:
     """Every entry that there was before, with the one that it was."""
     before = {key(entry): entry for entry in current}
-    return ((entry, before[key(entry)]) for entry in asked if key(entry) in before)
+    return ((entry, before[key(entry)]) for entry in requested if key(entry) in before)

@@ -17,8 +17,8 @@ from aiohttp import hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
 from swarmlet.engineapi.engine import Engine, engine_of, engine_or_none
-from swarmlet.engineapi.responses import Over, refusal
-from swarmlet.engineapi.versions import bare_path, version_asked
+from swarmlet.engineapi.responses import ClosedResponse, refusal
+from swarmlet.engineapi.versions import bare_path, requested_version
 from swarmlet.util.task_set import cancel
 
 HIJACK_BUFFER_BYTES: Final = 64 * 1024
@@ -37,12 +37,12 @@ _HIJACKING = re.compile(r"/(containers/[^/]+/attach|exec/[^/]+/start)")
 """Also for clients that do not ask for an upgrade."""
 
 
-async def ask_engine(request: web.Request) -> web.StreamResponse:
+async def send_to_engine(request: web.Request) -> web.StreamResponse:
     """For every request that nothing else here answers. A node without an engine refuses it."""
-    noun = request.match_info["path"].strip("/").partition("/")[0]
-    if noun in _OF_THE_SWARM or (noun not in _OF_ENGINES and engine_or_none(request) is None):
+    kind = request.match_info["path"].strip("/").partition("/")[0]
+    if kind in _OF_THE_SWARM or (kind not in _OF_ENGINES and engine_or_none(request) is None):
         return refusal(404, "page not found")
-    return await pass_on(request, engine_of(request, noun))
+    return await pass_on(request, engine_of(request, kind))
 
 
 async def pass_on(
@@ -56,7 +56,7 @@ async def pass_on(
 
     `edit` changes the whole answer, so it is not for streams.
     """
-    target = await engine.target(path or request.rel_url.raw_path_qs, version_asked(request))
+    target = await engine.target(path or request.rel_url.raw_path_qs, requested_version(request))
     if hdrs.UPGRADE in request.headers or (
         request.method == "POST" and _HIJACKING.fullmatch(bare_path(request.path))
     ):
@@ -65,28 +65,28 @@ async def pass_on(
     if body is not None:
         headers = [(name, value) for name, value in headers if name.lower() != "content-length"]
     data = body if body is not None else request.content if request.body_exists else None
-    async with engine.request(request.method, target, headers=headers, data=data) as asked:
-        answer = web.StreamResponse(status=asked.status, reason=asked.reason)
-        for name, value in asked.headers.items():
+    async with engine.request(request.method, target, headers=headers, data=data) as requested:
+        response = web.StreamResponse(status=requested.status, reason=requested.reason)
+        for name, value in requested.headers.items():
             if _is_of_the_message(name):
-                answer.headers.add(name, value)
+                response.headers.add(name, value)
         try:
-            if edit is not None and asked.ok:
-                edited = await edit(await asked.read())
-                answer.content_length = len(edited)
-                await answer.prepare(request)
-                await answer.write(edited)
+            if edit is not None and requested.ok:
+                edited = await edit(await requested.read())
+                response.content_length = len(edited)
+                await response.prepare(request)
+                await response.write(edited)
             else:
-                await answer.prepare(request)
-                async for chunk in asked.content.iter_any():
-                    await answer.write(chunk)
+                await response.prepare(request)
+                async for chunk in requested.content.iter_any():
+                    await response.write(chunk)
         except aiohttp.ClientError:
             # Half an answer: the client must not take it for a whole one.
             if request.transport is not None:
                 request.transport.abort()
-            return Over()
-        await answer.write_eof()
-    return answer
+            return ClosedResponse()
+        await response.write_eof()
+    return response
 
 
 def _is_of_the_message(name: str) -> bool:
@@ -109,7 +109,7 @@ async def _hijack(request: web.Request, engine: Engine, target: str) -> web.Stre
             client_writer.close()
     finally:
         engine_writer.close()
-    return Over()
+    return ClosedResponse()
 
 
 def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:

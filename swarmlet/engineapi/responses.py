@@ -24,7 +24,7 @@ _DOCKERS_TOO: Final = re.compile(
 M = TypeVar("M", bound=Message)
 
 
-def answer(data: object, status: int = 200) -> web.Response:
+def json_response(data: object, status: int = 200) -> web.Response:
     return _of_json(_written(data), status)
 
 
@@ -46,7 +46,7 @@ def adapt_task_spec(task: dict[str, Any]) -> None:
 
 
 def refusal(status: int, text: str) -> web.Response:
-    return answer({"message": for_docker(text)}, status)
+    return json_response({"message": for_docker(text)}, status)
 
 
 def for_docker(text: str) -> str:
@@ -62,7 +62,7 @@ def done(status: int = 200) -> web.Response:
     return web.Response(status=status)
 
 
-class Over(web.StreamResponse):
+class ClosedResponse(web.StreamResponse):
     """Sends nothing and closes the connection."""
 
     def __init__(self) -> None:

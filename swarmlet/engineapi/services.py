@@ -14,8 +14,8 @@ from swarmlet.control.frontend import pin_image
 from swarmlet.engineapi.images import pins_itself, registry_auth
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, message_of, object_version, strict_flag
-from swarmlet.engineapi.preserve_fields import keep_unsaid
-from swarmlet.engineapi.responses import adapt_task_spec, answer, done, listing
+from swarmlet.engineapi.preserve_fields import preserve_fields
+from swarmlet.engineapi.responses import adapt_task_spec, done, json_response, listing
 from swarmlet.engineapi.versions import version_of
 
 _AUTH_SOURCES = ("", "spec", "previous-spec")
@@ -31,8 +31,8 @@ _ENDED = (pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 
 
 async def list_services(request: web.Request) -> web.Response:
-    asked = pb.ListServicesRequest(filters=filters_of(request), status=strict_flag(request, "status"))
-    found = (await control_of(request).list_services(asked)).services
+    requested = pb.ListServicesRequest(filters=filters_of(request), status=strict_flag(request, "status"))
+    found = (await control_of(request).list_services(requested)).services
     return await listing(found, lambda service: _shown(request, service))
 
 
@@ -44,7 +44,7 @@ async def inspect(request: web.Request) -> web.Response:
         spec = with_defaults(service).spec
         spec.task_template.container_spec.dns_config.SetInParent()
         shown["Spec"] = _shown_spec(spec)
-    return answer(shown)
+    return json_response(shown)
 
 
 async def create(request: web.Request) -> web.Response:
@@ -52,16 +52,16 @@ async def create(request: web.Request) -> web.Response:
     spec.task_template.container_spec.pull_auth = registry_auth(request)
     warnings = [] if pins_itself(request) else await _pin_new(request, spec.task_template)
     made = await control_of(request).create_service(pb.CreateServiceRequest(spec=spec))
-    return answer({"ID": made.service_id, "Warnings": [*warnings, *made.warnings] or None}, 201)
+    return json_response({"ID": made.service_id, "Warnings": [*warnings, *made.warnings] or None}, 201)
 
 
 async def _pin_new(request: web.Request, task: pb.TaskSpec) -> list[str]:
-    asked = list(task.placement.platforms)
+    requested = list(task.placement.platforms)
     warnings = await pin_image(node_of(request), task)
-    if asked:
+    if requested:
         # The client's choice, and not what an image before had.
         del task.placement.platforms[:]
-        task.placement.platforms.extend(asked)
+        task.placement.platforms.extend(requested)
     return warnings
 
 
@@ -76,15 +76,15 @@ async def update(request: web.Request) -> web.Response:
     warnings = []
     if rollback != "previous":
         spec.task_template.container_spec.pull_auth = registry_auth(request)
-        keep_unsaid(spec, current.spec, version_of(request))
+        preserve_fields(spec, current.spec, version_of(request))
         before, after = (s.task_template.container_spec.image for s in (current.spec, spec))
         # The same text asks for nothing new, whatever the registry has by now.
         if before != after and not pins_itself(request):
             warnings = await pin_image(node_of(request), spec.task_template, current)
-    asked = pb.UpdateServiceRequest(service_id=current.id, version=version, spec=spec, rollback=rollback)
-    updated = await control_of(request).update_service(asked)
+    requested = pb.UpdateServiceRequest(service_id=current.id, version=version, spec=spec, rollback=rollback)
+    updated = await control_of(request).update_service(requested)
     _note_update(request, current, updated.service)
-    return answer({"Warnings": [*warnings, *updated.warnings] or None})
+    return json_response({"Warnings": [*warnings, *updated.warnings] or None})
 
 
 def _note_update(request: web.Request, before: pb.Service, after: pb.Service) -> None:
@@ -102,8 +102,8 @@ async def remove(request: web.Request) -> web.Response:
 
 
 async def _get(request: web.Request) -> pb.Service:
-    asked = pb.GetServiceRequest(reference=request.match_info["id"])
-    return (await control_of(request).get_service(asked)).service
+    requested = pb.GetServiceRequest(reference=request.match_info["id"])
+    return (await control_of(request).get_service(requested)).service
 
 
 def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:

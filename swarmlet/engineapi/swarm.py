@@ -12,17 +12,17 @@ from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import flag, json_of, object_version, strict_flag
-from swarmlet.engineapi.responses import answer, done
+from swarmlet.engineapi.responses import done, json_response
 from swarmlet.transport.addresses import DEFAULT_PORT, host_of
 
 
 async def inspect(request: web.Request) -> web.Response:
-    return answer(to_docker((await control_of(request).get_cluster(pb.GetClusterRequest())).cluster))
+    return json_response(to_docker((await control_of(request).get_cluster(pb.GetClusterRequest())).cluster))
 
 
 async def update(request: web.Request) -> web.Response:
     control = control_of(request)
-    asked = pb.UpdateClusterRequest(
+    requested = pb.UpdateClusterRequest(
         version=object_version(request, "swarm"),
         rotate_worker_token=strict_flag(request, "rotateWorkerToken"),
         rotate_manager_token=strict_flag(request, "rotateManagerToken"),
@@ -30,23 +30,23 @@ async def update(request: web.Request) -> web.Response:
         spec=_cluster_spec(await json_of(request)),
     )
     current = (await control.get_cluster(pb.GetClusterRequest())).cluster.spec
-    _check_own_settings(asked.spec, current)
+    _check_own_settings(requested.spec, current)
     # Docker's clients do not know these, and leave them out of what they send back.
-    asked.spec.allowed_privileges[:] = current.allowed_privileges
-    asked.spec.orchestration.rebalance = current.orchestration.rebalance
-    asked.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
-    if current.HasField("image_cleanup") and not asked.spec.HasField("image_cleanup"):
-        asked.spec.image_cleanup.CopyFrom(current.image_cleanup)
-    await control.update_cluster(asked)
+    requested.spec.allowed_privileges[:] = current.allowed_privileges
+    requested.spec.orchestration.rebalance = current.orchestration.rebalance
+    requested.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
+    if current.HasField("image_cleanup") and not requested.spec.HasField("image_cleanup"):
+        requested.spec.image_cleanup.CopyFrom(current.image_cleanup)
+    await control.update_cluster(requested)
     return done()
 
 
 def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
-    wanted, present = spec.orchestration, current.orchestration
+    desired, present = spec.orchestration, current.orchestration
     for name, flag_name, is_changed in (
         ("AllowedPrivileges", "--allow", spec.allowed_privileges not in ([], current.allowed_privileges)),
-        ("Rebalance", "--rebalance", wanted.rebalance and not present.rebalance),
-        ("PinVolumes", "--pin-volumes", wanted.pin_volumes and not present.pin_volumes),
+        ("Rebalance", "--rebalance", desired.rebalance and not present.rebalance),
+        ("PinVolumes", "--pin-volumes", desired.pin_volumes and not present.pin_volumes),
     ):
         if is_changed:
             raise InvalidArgument(f'{name} can only be changed with "swarmlet swarm update {flag_name}"')
@@ -54,7 +54,7 @@ def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
 
 async def unlock_key(request: web.Request) -> web.Response:
     found = await control_of(request).get_unlock_key(pb.GetUnlockKeyRequest())
-    return answer({"UnlockKey": found.unlock_key})
+    return json_response({"UnlockKey": found.unlock_key})
 
 
 async def init(request: web.Request) -> web.Response:
@@ -64,7 +64,7 @@ async def init(request: web.Request) -> web.Response:
     plan = from_docker(
         pb.Cluster, {key: given.get(key) for key in ("DefaultAddrPool", "SubnetSize", "DataPathPort")}
     )
-    asked = pb.SwarmInitRequest(
+    requested = pb.SwarmInitRequest(
         advertise_addr=_text(given, "AdvertiseAddr"),
         listen_addr=_listen_address(given),
         availability=_availability(given) if given.get("Availability") else None,
@@ -80,34 +80,34 @@ async def init(request: web.Request) -> web.Response:
         data_path_port=plan.data_path_port,
     )
     if spec.orchestration.HasField("task_history_retention_limit"):
-        asked.task_history_limit = spec.orchestration.task_history_retention_limit
+        requested.task_history_limit = spec.orchestration.task_history_retention_limit
     node = node_of(request)
-    if asked.force_new_cluster:
+    if requested.force_new_cluster:
         # Only managers load it.
         from swarmlet.control.resources.clusters import validate_cluster_changes, validate_cluster_spec
 
         # Before the other managers lose their votes.
         validate_cluster_spec(spec)
         validate_cluster_changes(spec, pb.ClusterSpec())
-    made = await node.init(asked)
+    made = await node.init(requested)
     try:
         await _complete(request, spec)
     except BaseException:
-        if not asked.force_new_cluster:
+        if not requested.force_new_cluster:
             await node.leave(pb.SwarmLeaveRequest(force=True))
         raise
-    return answer(made.node_id)
+    return json_response(made.node_id)
 
 
 async def _complete(request: web.Request, spec: pb.ClusterSpec) -> None:
     """What the spec has beyond the options that a swarm is made with, such as labels."""
     control = control_of(request)
     cluster = (await control.get_cluster(pb.GetClusterRequest())).cluster
-    wanted = pb.ClusterSpec()
-    wanted.CopyFrom(cluster.spec)
-    wanted.MergeFrom(spec)
-    if wanted != cluster.spec:
-        await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=wanted))
+    desired = pb.ClusterSpec()
+    desired.CopyFrom(cluster.spec)
+    desired.MergeFrom(spec)
+    if desired != cluster.spec:
+        await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=desired))
 
 
 def _cluster_spec(given: object) -> pb.ClusterSpec:
@@ -124,7 +124,7 @@ async def join(request: web.Request) -> web.Response:
     managers = given.get("RemoteAddrs")
     if not isinstance(managers, list) or not managers or not all(isinstance(each, str) for each in managers):
         raise InvalidArgument("at least 1 RemoteAddr is required to join")
-    asked = pb.SwarmJoinRequest(
+    requested = pb.SwarmJoinRequest(
         token=_text(given, "JoinToken"),
         listen_addr=_listen_address(given),
         advertise_addr=_text(given, "AdvertiseAddr"),
@@ -132,9 +132,9 @@ async def join(request: web.Request) -> web.Response:
     )
     node = node_of(request)
     for number, manager in enumerate(managers, start=1):
-        asked.remote_address = manager
+        requested.remote_address = manager
         try:
-            await node.join(asked)
+            await node.join(requested)
             break
         except Unavailable:
             is_in_swarm = node.info().local_node_state != pb.LOCAL_NODE_STATE_INACTIVE

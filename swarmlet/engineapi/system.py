@@ -14,7 +14,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.control.interface import CallOptions
 from swarmlet.engineapi.engine import engine_or_none, newest
 from swarmlet.engineapi.node import Node, node_of
-from swarmlet.engineapi.responses import answer, for_docker
+from swarmlet.engineapi.responses import for_docker, json_response
 from swarmlet.engineapi.versions import OLDEST, version_of
 from swarmlet.runtime.docker.api.connection import written
 from swarmlet.runtime.process.usage import machine_memory_bytes
@@ -50,7 +50,7 @@ async def version(request: web.Request) -> web.Response:
     }
     own = {"Name": "Swarmlet", "Version": found, "Details": details}
     of_engine = await _of_engine(request, "/version")
-    return answer(
+    return json_response(
         {
             "Version": found,
             "GitCommit": "",
@@ -71,7 +71,7 @@ async def info(request: web.Request) -> web.Response:
     node, system = node_of(request), os.uname()
     found = node.info()
     of_engine = await _of_engine(request, "/info")
-    return answer(
+    return json_response(
         {
             "ID": found.node_id,
             "ServerVersion": found.version,
@@ -111,13 +111,13 @@ async def _of_engine(request: web.Request, path: str) -> dict[str, Any]:
     if engine is None:
         return {}
     try:
-        return dict(await engine.ask(path, version_of(request)))
+        return dict(await engine.send_request(path, version_of(request)))
     except SwarmletError as error:
         return {"Warnings": [f"WARNING: {error.message}"]}
 
 
 async def _swarm(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
-    told: dict[str, Any] = {
+    reported: dict[str, Any] = {
         "NodeID": found.node_id,
         "NodeAddr": found.node_addr,
         "LocalNodeState": word_of(pb.LocalNodeState, found.local_node_state),
@@ -132,12 +132,12 @@ async def _swarm(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
             cluster = to_docker((await control.get_cluster(pb.GetClusterRequest())).cluster)
             nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
         except SwarmletError as error:
-            return {**told, "Error": for_docker(error.message)}
+            return {**reported, "Error": for_docker(error.message)}
         cluster.pop("JoinTokens", None)
-        told["Cluster"] = cluster
-        told["Nodes"] = len(nodes)
-        told["Managers"] = sum(node.HasField("manager_status") for node in nodes)
-    return told
+        reported["Cluster"] = cluster
+        reported["Nodes"] = len(nodes)
+        reported["Managers"] = sum(node.HasField("manager_status") for node in nodes)
+    return reported
 
 
 def _standing(found: pb.SwarmInfoResponse) -> str:

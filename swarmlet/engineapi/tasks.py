@@ -23,17 +23,17 @@ from swarmlet.api.docker_json import to_docker
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of
-from swarmlet.engineapi.responses import adapt_task_spec, answer, listing
+from swarmlet.engineapi.responses import adapt_task_spec, json_response, listing
 
 _FILTER: Final = "_up-to-date"
 """Only the progress display uses this filter."""
-HOLD_SECONDS_MAX: Final = 10.0
+HOLD_TIMEOUT_SECONDS: Final = 10.0
 ENDING_SECONDS: Final = 1.0
 """In this time before its end a display polls once more."""
 
 
 @dataclass(frozen=True)
-class Shown:
+class ClientView:
     """The state of a service that a display has seen, on its connection."""
 
     version: int
@@ -41,13 +41,13 @@ class Shown:
     since: float
 
 
-Displays = WeakKeyDictionary[asyncio.BaseTransport, dict[str, Shown]]
+Displays = WeakKeyDictionary[asyncio.BaseTransport, dict[str, ClientView]]
 DISPLAYS = web.AppKey("displays", Displays)
 
 
 async def list_tasks(request: web.Request) -> web.Response:
     filters = filters_of(request)
-    control = await _await_news(request, filters)
+    control = await _await_change(request, filters)
     found = (await control.list_tasks(pb.ListTasksRequest(filters=filters))).tasks
     if any(each.key == _FILTER for each in filters):
         # The display counts a job's tasks from 0, as Docker's swarm.
@@ -58,8 +58,8 @@ async def list_tasks(request: web.Request) -> web.Response:
 
 
 async def inspect(request: web.Request) -> web.Response:
-    asked = pb.GetTaskRequest(reference=request.match_info["id"])
-    return answer(_shown((await control_of(request).get_task(asked)).task))
+    requested = pb.GetTaskRequest(reference=request.match_info["id"])
+    return json_response(_shown((await control_of(request).get_task(requested)).task))
 
 
 def _shown(task: pb.Task) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def _shown(task: pb.Task) -> dict[str, Any]:
     return shown
 
 
-async def _await_news(request: web.Request, filters: Sequence[pb.Filter]) -> ControlInterface:
+async def _await_change(request: web.Request, filters: Sequence[pb.Filter]) -> ControlInterface:
     """Holds a display's request until there is news; returns the control that answers it.
 
     Returns at once if the filters are not those of a display.
@@ -90,11 +90,11 @@ async def _await_news(request: web.Request, filters: Sequence[pb.Filter]) -> Con
             held_seconds = _hold_seconds(present.events, clock.time() - shown.since)
             try:
                 async with asyncio.timeout(held_seconds):
-                    news = await anext(responses, None)
+                    updates = await anext(responses, None)
             except TimeoutError:
                 return current
-            version = max(version, _newest(news.events if news is not None else ()))
-    displayed[services[0]] = Shown(version, clock.time())
+            version = max(version, _newest(updates.events if updates is not None else ()))
+    displayed[services[0]] = ClientView(version, clock.time())
     return current
 
 
@@ -112,8 +112,8 @@ def _hold_seconds(events: Sequence[pb.WatchEvent], shown_seconds: float) -> floa
     monitor_ns = max((with_defaults(each).spec.update_config.monitor_ns for each in services), default=0)
     left_seconds = monitor_ns / 1e9 - shown_seconds
     if left_seconds > 0:
-        return min(HOLD_SECONDS_MAX, left_seconds)
-    return 0.0 if left_seconds > -ENDING_SECONDS else HOLD_SECONDS_MAX
+        return min(HOLD_TIMEOUT_SECONDS, left_seconds)
+    return 0.0 if left_seconds > -ENDING_SECONDS else HOLD_TIMEOUT_SECONDS
 
 
 ROUTES = (("GET", "/tasks", list_tasks), ("GET", "/tasks/{id}", inspect))

@@ -18,7 +18,7 @@ import structlog
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.util.task_set import cancel
 
-HANDSHAKE_SECONDS_MAX: Final = 10.0
+HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
 SILENT_SECONDS: Final = 15
 """Without data for this long the kernel asks whether the client is still there."""
 CHUNK_BYTES: Final = 64 * 1024
@@ -49,7 +49,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
     return context
 
 
-class SecuredDoor:
+class TlsListener:
     """Call `start`, then `stop`. Passes clients' data to connections that `connect` makes."""
 
     def __init__(self, context: ssl.SSLContext, connect: Callable[[], Awaitable[Streams]]) -> None:
@@ -85,8 +85,8 @@ class SecuredDoor:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
         try:
-            line = _Line(self._context, reader, writer)
-            async with asyncio.timeout(HANDSHAKE_SECONDS_MAX):
+            line = _TlsConnection(self._context, reader, writer)
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
                 await line.shake_hands()
             await _splice(line, *await self._connect())
         except (OSError, TimeoutError) as error:
@@ -97,7 +97,7 @@ class SecuredDoor:
             writer.close()
 
 
-async def _splice(line: _Line, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _splice(line: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     async def inwards() -> None:
         try:
             while data := await line.read():
@@ -118,7 +118,7 @@ async def _splice(line: _Line, reader: asyncio.StreamReader, writer: asyncio.Str
         writer.close()
 
 
-class _Line:
+class _TlsConnection:
     """TLS on a connection, whose two directions end apart."""
 
     def __init__(

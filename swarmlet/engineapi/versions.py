@@ -24,7 +24,7 @@ def bare_path(path: str) -> str:
     return _PREFIX.sub("", path, count=1)
 
 
-def version_asked(request: web.Request) -> Version | None:
+def requested_version(request: web.Request) -> Version | None:
     """The version in the path; None if it has none."""
     return version_of(request) if "version" in request.match_info else None
 

@@ -13,7 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true
 from swarmlet.engineapi.proxy import pass_on
-from swarmlet.engineapi.responses import answer
+from swarmlet.engineapi.responses import json_response
 from swarmlet.engineapi.versions import version_of
 from swarmlet.runtime.docker.api.connection import EngineRefused
 
@@ -30,7 +30,7 @@ async def prune(request: web.Request) -> web.StreamResponse:
     if any(map(is_true, filters.pop("all", ()))):
         path = "/volumes/prune?" + urlencode({"filters": json.dumps(filters)})
         return await pass_on(request, engine, path=path)
-    return answer(await _prune_anonymous(engine, PruneConditions(filters)))
+    return json_response(await _prune_anonymous(engine, PruneConditions(filters)))
 
 
 async def _prune_anonymous(engine: Engine, conditions: PruneConditions) -> dict[str, Any]:
@@ -47,7 +47,7 @@ async def _prune_anonymous(engine: Engine, conditions: PruneConditions) -> dict[
         if not is_unused or not conditions.are_met_by(volume.get("Labels") or {}, created_at):
             continue
         try:
-            await engine.ask(f"/volumes/{volume['Name']}", method="DELETE")
+            await engine.send_request(f"/volumes/{volume['Name']}", method="DELETE")
         except EngineRefused:
             # It is in use again, or was removed meanwhile.
             continue

@@ -215,8 +215,8 @@ def _kernel(*, forwarding: bool) -> list[Step]:
 
 
 def _write_manual(manual: Mapping[str, str]) -> list[Step]:
-    wanted = {SHARE / name: text for name, text in manual.items()}
-    changed, outdated = _differing(wanted), _pages() - wanted.keys()
+    desired = {SHARE / name: text for name, text in manual.items()}
+    changed, outdated = _differing(desired), _pages() - desired.keys()
 
     def write() -> None:
         for path in outdated:

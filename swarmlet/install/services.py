@@ -129,9 +129,9 @@ class InitScripts:
         run(str(_SCRIPTS / "swarmlet"), "restart")
 
     def stop(self) -> list[Step]:
-        present = [path for path in self.paths if path.exists()]
-        steps = [Step("stop", str(path), partial(run, str(path), "stop")) for path in present[-1:]]
-        for path in present:
+        current = [path for path in self.paths if path.exists()]
+        steps = [Step("stop", str(path), partial(run, str(path), "stop")) for path in current[-1:]]
+        for path in current:
             steps.append(Step("disable", str(path), partial(run, "update-rc.d", "-f", path.name, "remove")))
         return steps
 

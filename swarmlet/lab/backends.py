@@ -16,10 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.lab import containers, engines, hosts, images, processes
+from swarmlet.lab import containers, engines, hosts, images, partitions, processes, rootfs
 from swarmlet.lab import layout as layouts
-from swarmlet.lab import partitions as cuts
-from swarmlet.lab import rootfs as roots
 from swarmlet.lab.hostinit import Service
 from swarmlet.lab.layout import Layout, NodeLayout
 from swarmlet.runtime.engine_address import engine_url
@@ -40,7 +38,7 @@ class SharedMachine:
 
     def pids(self, node: NodeLayout) -> frozenset[int]:
         """Every live process of the node."""
-        group = cuts.group_path(self._layout.id, node.name)
+        group = partitions.group_path(self._layout.id, node.name)
         return processes.marked(node.marker) | (processes.members(group) if group else frozenset())
 
     def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
@@ -54,7 +52,7 @@ class SharedMachine:
 
         Returns a process that exits if the node fails to start; None if there is no such process.
         """
-        group = cuts.make_group(self._layout.id, node.name)
+        group = partitions.make_group(self._layout.id, node.name)
         return processes.spawn(command, log=node.log, environment=environment, group=group)
 
     def kill(self, node: NodeLayout) -> None:
@@ -75,16 +73,16 @@ class SharedMachine:
         processes.send(self.pids(node), signal.SIGCONT)
 
     def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
-        cuts.require_cut()
+        partitions.require_cut()
         addresses = containers.addresses(node.node_id) if self._has_containers(node) else []
         index = self._layout.nodes.index(node) + 1
-        cuts.cut(self._layout.id, node.name, index, addresses, daemons)
+        partitions.cut(self._layout.id, node.name, index, addresses, daemons)
 
     def heal(self, node: NodeLayout) -> None:
-        cuts.heal(self._layout.id, node.name)
+        partitions.heal(self._layout.id, node.name)
 
     def cut_nodes(self) -> frozenset[str]:
-        return cuts.cut_nodes(self._layout.id)
+        return partitions.cut_nodes(self._layout.id)
 
     def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
         """The command line that runs `command` where the node's daemon runs."""
@@ -124,7 +122,7 @@ class SeparateHosts:
 
     def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
         return bool(daemons) and (
-            not self._has_engines or engines.engine_answers(self._host(node).engine_socket)
+            not self._has_engines or engines.engine_responds(self._host(node).engine_socket)
         )
 
     def spawn(
@@ -157,7 +155,7 @@ class SeparateHosts:
             before_engine=[sockets] if self._has_engines else [],
             services=[daemon],
             plugged=not (node.directory / _CUT_FILE).exists(),
-            root=roots.prepare(self._layout.root) if self._layout.root else None,
+            root=rootfs.prepare(self._layout.root) if self._layout.root else None,
             engine=self._has_engines,
         )
 
@@ -239,7 +237,7 @@ def runtime_of_hosts(runtime: str, root: Path | None = None) -> str:
     hosts.require(engine=root is None and runtime != "process")
     if root is None:
         return "process" if runtime == "process" else "docker"
-    has_engine = roots.has_engine(root)
+    has_engine = rootfs.has_engine(root)
     if runtime == "docker" and not has_engine:
         raise FailedPrecondition(
             f"{root} has no Docker Engine: `chroot {root} apt-get install docker.io iptables` adds one, "

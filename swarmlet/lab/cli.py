@@ -23,7 +23,7 @@ from swarmlet.api.errors import SwarmletError
 if TYPE_CHECKING:
     from swarmlet.lab.cluster import Lab
 
-READY_SECONDS_MAX = 10.0
+READY_TIMEOUT_SECONDS = 10.0
 
 
 @click.group()
@@ -87,7 +87,7 @@ def up(
     made = asyncio.run(
         cluster.up(place, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root)
     )
-    _say_next(made, time.monotonic() - began, directory)
+    _print_next_steps(made, time.monotonic() - began, directory)
 
 
 @lab.command()
@@ -177,7 +177,7 @@ async def _start_and_wait(made: Lab, node: str, address: str = "") -> None:
     # Without a majority it cannot become ready, however long one waits.
     if 2 * len(made.live_managers()) > len(made.layout.managers):
         try:
-            await made.wait_ready([node], timeout=READY_SECONDS_MAX)
+            await made.wait_ready([node], timeout=READY_TIMEOUT_SECONDS)
         except SwarmletError as error:
             click.echo(f"started; {error.message}", err=True)
 
@@ -292,7 +292,7 @@ def _known(made: Lab, names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-def _say_next(made: Lab, seconds: float, directory: Path | None) -> None:
+def _print_next_steps(made: Lab, seconds: float, directory: Path | None) -> None:
     from swarmlet.lab.example import suggestion
 
     managers = len(made.layout.managers)

@@ -29,15 +29,12 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.lab import backends as ground
-from swarmlet.lab import containers, example, hostroot, images, processes
+from swarmlet.lab import backends, containers, example, hostroot, images, partitions, processes, rootfs
 from swarmlet.lab import layout as layouts
-from swarmlet.lab import partitions as cuts
-from swarmlet.lab import rootfs as roots
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.layout import Layout, NodeLayout
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.files import make_directory
@@ -45,12 +42,12 @@ from swarmlet.util.task_set import cancel
 
 T = TypeVar("T")
 
-STOP_SECONDS_MAX = 120.0
-UP_SECONDS_MAX = 60.0
-READY_SECONDS_MAX = 20.0
-VIEW_SECONDS_MAX = 1.5
+STOP_TIMEOUT_SECONDS = 120.0
+UP_TIMEOUT_SECONDS = 60.0
+READY_TIMEOUT_SECONDS = 20.0
+VIEW_TIMEOUT_SECONDS = 1.5
 """How long one manager may take to answer."""
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _LOG_LINES = 12
 
 
@@ -68,7 +65,7 @@ class NodeStatus:
 class Lab:
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
-        self.ground = SeparateHosts(layout) if layout.hosts else SharedMachine(layout)
+        self.backend = SeparateHosts(layout) if layout.hosts else SharedMachine(layout)
 
     @classmethod
     def load(cls, directory: Path) -> Lab:
@@ -82,7 +79,7 @@ class Lab:
 
     def pids(self, name: str) -> frozenset[int]:
         """Every live process of the node: its daemon, its tasks, and its engine if it has one of its own."""
-        return self.ground.pids(self.layout.node(name))
+        return self.backend.pids(self.layout.node(name))
 
     def daemon_pids(self, name: str) -> frozenset[int]:
         """The node's daemon; blocking."""
@@ -103,7 +100,7 @@ class Lab:
         its log.
         """
         node = self.layout.node(name)
-        if await asyncio.to_thread(lambda: self.ground.runs_whole(node, self.daemon_pids(name))):
+        if await asyncio.to_thread(lambda: self.backend.runs_whole(node, self.daemon_pids(name))):
             raise FailedPrecondition(f"{name} is running already")
         if address:
             node.address = address
@@ -112,7 +109,7 @@ class Lab:
 
     async def kill(self, name: str) -> None:
         """Power loss: the daemon and all tasks of the node die at once."""
-        await asyncio.to_thread(self.ground.kill, self.layout.node(name))
+        await asyncio.to_thread(self.backend.kill, self.layout.node(name))
 
     async def stop_daemon(self, name: str) -> None:
         """Stops the node's daemon as a service manager does; its tasks go on. `start` starts it again."""
@@ -137,31 +134,33 @@ class Lab:
     async def _end(self, pids: frozenset[int], number: signal.Signals) -> None:
         processes.send(pids, number)
         try:
-            async with asyncio.timeout(STOP_SECONDS_MAX):
+            async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
                 await asyncio.gather(*map(processes.gone, pids))
         except TimeoutError:
-            raise Unavailable(f"process {min(pids)} has not stopped after {STOP_SECONDS_MAX:.0f} s") from None
+            raise Unavailable(
+                f"process {min(pids)} has not stopped after {STOP_TIMEOUT_SECONDS:.0f} s"
+            ) from None
 
     async def pause(self, name: str) -> None:
         """Freezes every process of the node. Raises FailedPrecondition when it has none."""
         node = self.layout.node(name)
         if not await asyncio.to_thread(self.pids, name):
             raise FailedPrecondition(f"{name} is not running")
-        await asyncio.to_thread(self.ground.pause, node)
+        await asyncio.to_thread(self.backend.pause, node)
 
     async def resume(self, name: str) -> None:
         node = self.layout.node(name)
         if not await asyncio.to_thread(self.pids, name):
             raise FailedPrecondition(f"{name} is not running; `swarmlet lab start {name}` starts it")
-        await asyncio.to_thread(self.ground.resume, node)
+        await asyncio.to_thread(self.backend.resume, node)
 
     async def cut(self, name: str) -> None:
         """Drops all packets to and from the node. Needs root."""
         node = self.layout.node(name)
-        await asyncio.to_thread(lambda: self.ground.cut(node, self.daemon_pids(name)))
+        await asyncio.to_thread(lambda: self.backend.cut(node, self.daemon_pids(name)))
 
     async def heal(self, name: str) -> None:
-        await asyncio.to_thread(self.ground.heal, self.layout.node(name))
+        await asyncio.to_thread(self.backend.heal, self.layout.node(name))
 
     def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         """The command line, and the variables to add to the environment, that run `command` on the node."""
@@ -169,24 +168,24 @@ class Lab:
         environment = {"SWARMLET_HOST": node.host}
         if self.layout.hosts:
             if self.layout.runtime == "docker":
-                environment["DOCKER_HOST"] = self.ground.engine_url(node)
+                environment["DOCKER_HOST"] = self.backend.engine_url(node)
             environment[layouts.NODE_VARIABLE] = str(node.directory)
             environment[layouts.LAB_VARIABLE] = str(self.layout.directory)
-        return self.ground.enter(node, command), environment
+        return self.backend.enter(node, command), environment
 
     def load_image(self, file: Path, name: str) -> None:
         """Loads an image into every host's engine, and later into those that start later; blocking.
 
         Raises FailedPrecondition when the nodes are not hosts, InvalidArgument or Unavailable.
         """
-        if not isinstance(self.ground, SeparateHosts):
+        if not isinstance(self.backend, SeparateHosts):
             raise FailedPrecondition(
                 "the lab's nodes share an engine: `docker load` or `docker import` it there"
             )
         if self.layout.runtime != "docker":
             raise FailedPrecondition("the lab's hosts have no engine: their tasks are programs, not images")
         images.keep(file, name, self.layout.directory / images.DIRECTORY)
-        self.ground.load_images()
+        self.backend.load_images()
 
     # ---- the cluster's view ----------------------------------------------
 
@@ -208,11 +207,11 @@ class Lab:
         The leader's own view if possible, else that of any manager that answers; raises Unavailable
         when none does. Dead nodes cause no delay.
         """
-        live, cut = await asyncio.to_thread(lambda: (self._live(), self.ground.cut_nodes()))
+        live, cut = await asyncio.to_thread(lambda: (self._live(), self.backend.cut_nodes()))
         managers = [node for node in self.layout.managers if node.name in live]
-        asked = [node for node in managers if node.name not in cut] or managers
-        answers = await asyncio.gather(*(self._ask(node) for node in asked))
-        heard = [answer for answer in answers if answer is not None]
+        requested = [node for node in managers if node.name not in cut] or managers
+        responses = await asyncio.gather(*(self._send_request(node) for node in requested))
+        heard = [response for response in responses if response is not None]
         if not heard:
             raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
         info, nodes = next((each for each in heard if each[0].node_id == each[0].leader_id), heard[0])
@@ -235,23 +234,23 @@ class Lab:
         known: dict[str, pb.Node] = {}
         with contextlib.suppress(Unavailable):
             leader, known = await self.view()
-        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self.ground.cut_nodes()))
+        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self.backend.cut_nodes()))
         return [
             self._status(node, daemons[node.name], known.get(node.name), leader, cut)
             for node in self.layout.nodes
         ]
 
-    async def wait_ready(self, names: Iterable[str], *, timeout: float = READY_SECONDS_MAX) -> None:
+    async def wait_ready(self, names: Iterable[str], *, timeout: float = READY_TIMEOUT_SECONDS) -> None:
         """Returns when all of `names` are Ready, and the managers among them Reachable.
 
         Raises Unavailable after `timeout` seconds, naming the missing nodes.
         """
-        wanted = set(names)
-        missing = ", ".join(sorted(wanted))
+        desired = set(names)
+        missing = ", ".join(sorted(desired))
         try:
             async with asyncio.timeout(timeout):
                 async for leader, nodes in self._views():
-                    late = [name for name in sorted(wanted) if not _is_ready(nodes.get(name))]
+                    late = [name for name in sorted(desired) if not _is_ready(nodes.get(name))]
                     if not late and leader:
                         return
                     missing = ", ".join(late) or "a leader"
@@ -266,8 +265,8 @@ class Lab:
                     if leader and name in nodes and nodes[name].status.state == state:
                         return
         except TimeoutError:
-            wanted = pb.NodeState.Name(state)
-            raise Unavailable(f"{name} is not {wanted} after {timeout:.0f} s") from None
+            desired = pb.NodeState.Name(state)
+            raise Unavailable(f"{name} is not {desired} after {timeout:.0f} s") from None
 
     # ---- making it -------------------------------------------------------
 
@@ -277,7 +276,7 @@ class Lab:
         Raises the first error, with the end of that node's log.
         """
         nodes = self.layout.nodes
-        await asyncio.to_thread(self.ground.prepare)
+        await asyncio.to_thread(self.backend.prepare)
         async with asyncio.TaskGroup() as spawning:
             spawns = {node.name: spawning.create_task(self._spawn(node)) for node in nodes}
         started = {name: spawn.result() for name, spawn in spawns.items()}
@@ -285,7 +284,9 @@ class Lab:
         await self._await_socket(first, started[first.name])
         async with NodeClient(first.socket) as client:
             request = pb.SwarmInitRequest(advertise_addr=first.cluster_address)
-            made = await self._with_log(first, told(client.local.Init(request, timeout=READY_SECONDS_MAX)))
+            made = await self._with_log(
+                first, told(client.local.Init(request, timeout=READY_TIMEOUT_SECONDS))
+            )
         first.node_id = made.node_id
         self.layout.save()
         async with asyncio.TaskGroup() as joins:
@@ -302,23 +303,23 @@ class Lab:
         environment[layouts.LAB_VARIABLE] = str(self.layout.directory)
         environment[layouts.NODE_VARIABLE] = str(node.directory)
         command = daemon_command(
-            node, self.layout.runtime, self.ground.engine_url(node), root=self.layout.root
+            node, self.layout.runtime, self.backend.engine_url(node), root=self.layout.root
         )
-        return await asyncio.to_thread(self.ground.spawn, node, command, environment)
+        return await asyncio.to_thread(self.backend.spawn, node, command, environment)
 
     async def _await_socket(self, node: NodeLayout, process: subprocess.Popen[bytes] | None) -> None:
         async with NodeClient(node.socket) as client:
-            answer = asyncio.ensure_future(client.info(timeout=UP_SECONDS_MAX, wait=True))
+            response = asyncio.ensure_future(client.info(timeout=UP_TIMEOUT_SECONDS, wait=True))
             end = asyncio.ensure_future(processes.ended(process) if process else asyncio.Event().wait())
             try:
-                await asyncio.wait({answer, end}, return_when=asyncio.FIRST_COMPLETED)
-                if end.done() and not answer.done():
+                await asyncio.wait({response, end}, return_when=asyncio.FIRST_COMPLETED)
+                if end.done() and not response.done():
                     raise FailedPrecondition(
                         f"the daemon of {node.name} ended with status {end.result()}{_log_end(node.log)}"
                     )
-                await self._with_log(node, answer)
+                await self._with_log(node, response)
             finally:
-                await cancel(answer, end)
+                await cancel(response, end)
 
     async def _join(
         self, node: NodeLayout, process: subprocess.Popen[bytes] | None, token: str, address: str
@@ -328,7 +329,7 @@ class Lab:
             request = pb.SwarmJoinRequest(
                 token=token, remote_address=address, advertise_addr=node.cluster_address
             )
-            call = told(client.local.Join(request, timeout=READY_SECONDS_MAX))
+            call = told(client.local.Join(request, timeout=READY_TIMEOUT_SECONDS))
             node.node_id = (await self._with_log(node, call)).node_id
         self.layout.save()
 
@@ -338,11 +339,11 @@ class Lab:
         except SwarmletError as error:
             raise type(error)(f"{node.name}: {error.message}{_log_end(node.log)}") from error
 
-    async def _ask(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
+    async def _send_request(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
         try:
             async with NodeClient(node.socket) as client:
                 info, nodes = await asyncio.gather(
-                    client.info(timeout=VIEW_SECONDS_MAX), client.nodes(timeout=VIEW_SECONDS_MAX)
+                    client.info(timeout=VIEW_TIMEOUT_SECONDS), client.nodes(timeout=VIEW_TIMEOUT_SECONDS)
                 )
         except SwarmletError:  # without a leader, in no swarm, or just ending
             return None
@@ -353,7 +354,7 @@ class Lab:
         while True:
             with contextlib.suppress(Unavailable):
                 yield await self.view()
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     def _status(
         self,
@@ -403,23 +404,23 @@ async def up(
             f"{directory} is not empty and holds no lab; choose an empty directory with --dir"
         )
     root = root and root.absolute()
-    chosen = ground.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime)
+    chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime)
     layout = layouts.plan(
         directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
     )
     if root is not None:
-        await asyncio.to_thread(roots.prepare, root)
+        await asyncio.to_thread(rootfs.prepare, root)
     try:
         make_directory(directory, 0o700)
         with exclusive(directory):
             layout.save()
             lab = Lab(layout)
             try:
-                async with asyncio.timeout(UP_SECONDS_MAX):
+                async with asyncio.timeout(UP_TIMEOUT_SECONDS):
                     await lab.form_swarm()
             except TimeoutError:
                 clear(directory)
-                raise Unavailable(f"the lab is not ready after {UP_SECONDS_MAX:.0f} s") from None
+                raise Unavailable(f"the lab is not ready after {UP_TIMEOUT_SECONDS:.0f} s") from None
             except BaseException as error:
                 clear(directory)
                 raise _first(error) from error
@@ -447,9 +448,9 @@ def traces(directory: Path) -> list[str]:
     """All traces of a lab in `directory`, even without its files; to check that nothing is left."""
     lab_id = layouts.lab_id(directory)
     found = [f"process {pid}" for pid in sorted(processes.marked(layouts.lab_marker(directory)))]
-    found += [str(group) for group in processes.groups(cuts.group_prefix(lab_id))]
-    found += ground.traces_of_hosts(directory)
-    found += [f"packet filter table {cuts.table(lab_id)}"] if cuts.cut_nodes(lab_id) else []
+    found += [str(group) for group in processes.groups(partitions.group_prefix(lab_id))]
+    found += backends.traces_of_hosts(directory)
+    found += [f"packet filter table {partitions.table(lab_id)}"] if partitions.cut_nodes(lab_id) else []
     return found + ([str(path) for path in layouts.owned_entries(directory)] if directory.is_dir() else [])
 
 
@@ -485,7 +486,7 @@ def _remove_containers(directory: Path) -> None:
 def clear(directory: Path) -> None:
     """Kills and removes everything that markers and names identify as the lab's."""
     lab_id = layouts.lab_id(directory)
-    groups = processes.groups(cuts.group_prefix(lab_id))
+    groups = processes.groups(partitions.group_prefix(lab_id))
     layout = _known_layout(directory)
     running = processes.values_of(layouts.NODE_VARIABLE, layouts.lab_marker(directory))
 
@@ -493,18 +494,18 @@ def clear(directory: Path) -> None:
         grouped = [processes.members(group) for group in groups]
         return processes.marked(layouts.lab_marker(directory)).union(*grouped)
 
-    ground.clear_hosts(directory)
+    backends.clear_hosts(directory)
     processes.kill_all(everything)
     for node in layout.nodes if layout is not None else ():
         TaskFiles(node.node_id).remove_all()
-    cuts.heal_all(lab_id)
-    processes.remove_groups(cuts.group_prefix(lab_id))
+    partitions.heal_all(lab_id)
+    processes.remove_groups(partitions.group_prefix(lab_id))
     if not directory.is_dir():
         return
     for path in layouts.owned_entries(directory, [Path(node) for node in running]):
         if path.is_dir() and not path.is_symlink():
             # By directory: the node's id, which changes with its swarm, may be unknown.
-            memory_notes.remove_all(layouts.state_of(path))
+            tmpfs_owner.remove_all(layouts.state_of(path))
             shutil.rmtree(path)
         else:
             path.unlink()
@@ -529,10 +530,10 @@ def exclusive(directory: Path) -> Iterator[None]:
 def chosen_runtime(runtime: str) -> str:
     """Resolves "auto": docker if an engine answers this user, else process."""
     if runtime == "auto":
-        return "docker" if containers.engine_answers() else "process"
+        return "docker" if containers.engine_responds() else "process"
     if runtime not in ("docker", "process"):
         raise InvalidArgument(f"unknown runtime {runtime!r}; there are auto, docker and process")
-    if runtime == "docker" and not containers.engine_answers():
+    if runtime == "docker" and not containers.engine_responds():
         raise FailedPrecondition(
             f"no Docker Engine answers at {engine_url()}; start it, or use --runtime process"
         )

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 _THREADS_MAX = 16
 
 
-def engine_answers() -> bool:
+def engine_responds() -> bool:
     """Whether a Docker Engine on this machine answers this user."""
     path = socket_path(engine_url())
-    return path is not None and engines.engine_answers(path)
+    return path is not None and engines.engine_responds(path)
 
 
 def kill(node_id: str) -> None:

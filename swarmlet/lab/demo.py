@@ -26,14 +26,14 @@ from swarmlet.lab import cluster, example, processes
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load, fetch
+from swarmlet.lab.loadgen import LoadGenerator, fetch
 from swarmlet.util.task_set import cancel
 
 SERVICE = "web"
 REQUESTS_PER_SECOND = 100
-CONVERGE_SECONDS_MAX = 60.0
-WRITE_SECONDS_MAX = 15.0
-_LOOK_SECONDS = 0.05
+CONVERGE_TIMEOUT_SECONDS = 60.0
+WRITE_TIMEOUT_SECONDS = 15.0
+_POLL_SECONDS = 0.05
 _PASSING = re.compile(r"overall progress: |\d+/\d+: |verify: Waiting ")
 
 
@@ -56,23 +56,23 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
         if not keep:
             await _down(show, place, chosen)
     if keep:
-        show.say(
+        show.report(
             f"the lab is still up in {place}; end it with: {shlex.join(['swarmlet', 'lab', 'down', *chosen])}"
         )
     show.end(monotonic() - began)
     return 1 if show.broken else 0
 
 
-async def _usable_runtime(wanted: str, show: Show) -> str:
+async def _usable_runtime(desired: str, show: Show) -> str:
     """The runtime to use: "auto" means docker only if there is also an image to run."""
-    runtime = cluster.chosen_runtime(wanted)
+    runtime = cluster.chosen_runtime(desired)
     if runtime == "docker":
         try:
             await asyncio.to_thread(example.image)
         except FailedPrecondition as error:
-            if wanted == "docker":
+            if desired == "docker":
                 raise
-            show.say(f"{error.message}; running programs of this machine instead")
+            show.report(f"{error.message}; running programs of this machine instead")
             return "process"
     return runtime
 
@@ -103,7 +103,7 @@ class Story:
         self._lab = lab
         self._chosen = chosen
         self._names = [node.name for node in lab.layout.nodes]
-        self._load = Load([self._url(name) for name in self._names], rate=REQUESTS_PER_SECOND)
+        self._load = LoadGenerator([self._url(name) for name in self._names], rate=REQUESTS_PER_SECOND)
 
     async def tell(self) -> None:
         await self._swarmlet("node", "ls")
@@ -208,7 +208,7 @@ class Story:
             outcome.reasons(),
         )
         if outcome.failed:
-            self._show.say(f"the others were with the nodes when they died: {outcome.reasons()}")
+            self._show.report(f"the others were with the nodes when they died: {outcome.reasons()}")
 
     async def _kill(self, name: str) -> None:
         await self._swarmlet("lab", "kill", name, *self._chosen)
@@ -221,7 +221,7 @@ class Story:
 
     async def _heals(self, dead: str, began: float, event: str) -> None:
         """Watches a dead node's tasks come back elsewhere."""
-        await self._lab.wait_state(dead, pb.NODE_STATE_DOWN, timeout=CONVERGE_SECONDS_MAX)
+        await self._lab.wait_state(dead, pb.NODE_STATE_DOWN, timeout=CONVERGE_TIMEOUT_SECONDS)
         down = monotonic() - began
         back = await self._await_replicas(6, without=dead) - began
         self._show.time(f"{event}: seen as Down", down)
@@ -236,9 +236,9 @@ class Story:
         """One request, made here: not every machine has curl."""
         self._show.command(["curl", self._url(name)])
         outcome = await fetch(self._url(name))
-        said = "\n".join(outcome.bodies)
-        self._show.output(said)
-        self._show.holds(f"{name} answers for the service: {expected}", expected in said, outcome.reasons())
+        output = "\n".join(outcome.bodies)
+        self._show.output(output)
+        self._show.holds(f"{name} answers for the service: {expected}", expected in output, outcome.reasons())
 
     def _url(self, name: str) -> str:
         return f"http://{self._lab.layout.node(name).address}:{example.PUBLISHED_PORT}/"
@@ -262,11 +262,11 @@ class Story:
                 f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}"
             )
 
-    async def _ask_leader(self) -> NodeClient:
+    async def _request_leader(self) -> NodeClient:
         return self._lab.connect(await self._lab.leader())
 
     async def _tasks(self) -> list[pb.Task]:
-        async with await self._ask_leader() as client:
+        async with await self._request_leader() as client:
             return await client.tasks(timeout=2.0, service=SERVICE)
 
     async def _tasks_on(self, name: str) -> int:
@@ -285,21 +285,21 @@ class Story:
         return monotonic()
 
     async def _is_updated(self) -> bool:
-        async with await self._ask_leader() as client:
+        async with await self._request_leader() as client:
             (service,) = [s for s in await client.services(timeout=2.0) if s.spec.name == SERVICE]
         return service.update_status.state == pb.UPDATE_STATE_COMPLETED
 
     async def _until(self, true: Callable[[], Awaitable[bool]], what: str) -> None:
         try:
-            async with asyncio.timeout(CONVERGE_SECONDS_MAX):
+            async with asyncio.timeout(CONVERGE_TIMEOUT_SECONDS):
                 while True:
                     # No leader for the moment, or one that has just died: ask again.
                     with contextlib.suppress(SwarmletError):
                         if await true():
                             return
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except TimeoutError:
-            raise FailedPrecondition(f"waited {CONVERGE_SECONDS_MAX:.0f} s for {what}") from None
+            raise FailedPrecondition(f"waited {CONVERGE_TIMEOUT_SECONDS:.0f} s for {what}") from None
 
     async def _first_write(self, survivors: list[str], began: float) -> float:
         """Seconds from `began` until one of `survivors` accepts a change of the service."""
@@ -319,18 +319,18 @@ class Story:
                             version=service.version.index,
                             spec=service.spec,
                         )
-                        await told(client.control.UpdateService(change, timeout=WRITE_SECONDS_MAX))
+                        await told(client.control.UpdateService(change, timeout=WRITE_TIMEOUT_SECONDS))
                         return
                     await asyncio.sleep(0.01)
 
         writers = [asyncio.create_task(write(name)) for name in survivors]
         done, late = await asyncio.wait(
-            writers, timeout=WRITE_SECONDS_MAX, return_when=asyncio.FIRST_COMPLETED
+            writers, timeout=WRITE_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED
         )
         took = monotonic() - began
         await cancel(*late)
         if not done:
-            raise FailedPrecondition(f"no write was accepted within {WRITE_SECONDS_MAX:.0f} s")
+            raise FailedPrecondition(f"no write was accepted within {WRITE_TIMEOUT_SECONDS:.0f} s")
         return took
 
 
@@ -359,7 +359,7 @@ class Show:
         self._chapter += 1
         self._console.print(f"\n[bold cyan]{self._chapter}. {escape(text)}")
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         self._console.print(f"   {escape(text)}")
 
     def command(self, words: Sequence[str]) -> None:

@@ -28,16 +28,16 @@ def client(url: str) -> AbstractContextManager[APIClient]:
     return Client(url, None, TIMEOUT_SECONDS).operation()
 
 
-def engine_answers(path: str | Path) -> bool:
+def engine_responds(path: str | Path) -> bool:
     """Whether a Docker Engine at a unix socket answers this user."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(_PING_SECONDS)
         try:
             connection.connect(str(path))
             connection.sendall(b"GET /_ping HTTP/1.0\r\nHost: engine\r\n\r\n")
-            answer = connection.recv(4096)
+            response = connection.recv(4096)
             # A daemon of ours answers Docker's clients too.
-            return b" 200 " in answer[:64] and b"\r\nServer: Swarmlet/" not in answer
+            return b" 200 " in response[:64] and b"\r\nServer: Swarmlet/" not in response
         except OSError:
             return False
 

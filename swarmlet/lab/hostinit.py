@@ -22,12 +22,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from swarmlet.lab import mounts
-from swarmlet.lab.engines import engine_answers, load_missing
+from swarmlet.lab.engines import engine_responds, load_missing
 
 PLAN_FILE = "host.json"
-SERVICE_SECONDS_MAX = 60.0
+SERVICE_TIMEOUT_SECONDS = 60.0
 """How long a service may take until its socket answers."""
-_LOOK_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Service:
     def answers(self) -> bool:
         if not self.socket:
             return False
-        return engine_answers(self.socket) if self.is_engine else _accepts(self.socket)
+        return engine_responds(self.socket) if self.is_engine else _accepts(self.socket)
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class Init:
                 try:
                     self._start_services(is_boot=False)
                 except ServiceFailed as error:
-                    _say(str(error))
+                    _log(str(error))
 
     def _start_services(self, *, is_boot: bool) -> None:
         for service in Plan.load(self._directory).services:
@@ -94,7 +94,7 @@ class Init:
                 self._start(service)
             if service.images:
                 for error in load_missing(service.socket, Path(service.images), self._directory):
-                    _say(error)
+                    _log(error)
 
     def _start(self, service: Service) -> None:
         Path(service.socket).parent.mkdir(parents=True, exist_ok=True)
@@ -112,15 +112,15 @@ class Init:
             )
         except OSError as error:
             raise ServiceFailed(f"cannot run {service.command[0]}: {error.strerror}") from error
-        deadline = time.monotonic() + SERVICE_SECONDS_MAX
+        deadline = time.monotonic() + SERVICE_TIMEOUT_SECONDS
         while not service.answers():
-            self._await_signals(_LOOK_SECONDS)
+            self._await_signals(_POLL_SECONDS)
             if service.name not in self._pids:
                 if not service.socket:
                     return
                 raise ServiceFailed(f"{service.name} ended instead of starting; see {service.log}")
             if time.monotonic() > deadline:
-                raise ServiceFailed(f"{service.name} did not start within {SERVICE_SECONDS_MAX:.0f} s")
+                raise ServiceFailed(f"{service.name} did not start within {SERVICE_TIMEOUT_SECONDS:.0f} s")
 
     def _await_signals(self, seconds: float | None) -> bytes:
         """Returns the numbers of the signals received; reaps processes that have ended."""
@@ -173,7 +173,7 @@ def make_mounts(shares_disk: bool) -> None:
         mounts.mount("tmpfs", "/etc/docker", "mode=755")
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     sys.stderr.write(text + "\n")
     sys.stderr.flush()
 
@@ -196,7 +196,7 @@ def main(directory: Path) -> int:
         Path("/proc/sys/net/ipv4/ip_forward").write_text("0")
         Init(directory).run()
     except (OSError, ServiceFailed) as error:
-        _say(f"the host does not start: {error}")
+        _log(f"the host does not start: {error}")
     return 1
 
 

@@ -29,7 +29,7 @@ from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
 from swarmlet.lab import hostroot, processes
-from swarmlet.lab.engines import engine_answers
+from swarmlet.lab.engines import engine_responds
 from swarmlet.lab.hostinit import Plan, Service
 from swarmlet.lab.rootfs import ENGINE_PROGRAMS, Root
 
@@ -38,10 +38,10 @@ PROGRAMS = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 PREFIX_LENGTH = 24
 MACHINE_HOST_NUMBER = 254
 """The last part of the machine's own address in the hosts' network."""
-ENGINE_SECONDS_MAX = 60.0
-_PLUG_SECONDS_MAX = 30.0
-_DEATH_SECONDS_MAX = 20.0
-_LOOK_SECONDS = 0.02
+ENGINE_TIMEOUT_SECONDS = 60.0
+_PLUG_TIMEOUT_SECONDS = 30.0
+_DEATH_TIMEOUT_SECONDS = 20.0
+_POLL_SECONDS = 0.02
 _BRIDGE = "br0"
 _LINK = "eth0"
 _WITH_SETTINGS = [
@@ -195,11 +195,11 @@ def await_engine(host: Host, process: subprocess.Popen[bytes] | None = None, log
 
     The error has the last lines of the engine's log, and of the host's own `log`.
     """
-    deadline = time.monotonic() + ENGINE_SECONDS_MAX
-    while not engine_answers(host.engine_socket):
+    deadline = time.monotonic() + ENGINE_TIMEOUT_SECONDS
+    while not engine_responds(host.engine_socket):
         if time.monotonic() > deadline or (process is not None and process.poll() is not None):
             raise Unavailable(f"the engine of {host.name} does not start{_tails(host, log)}")
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 def first_process(parent: int) -> int:
@@ -231,7 +231,7 @@ def power_off(pids: frozenset[int]) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
     # A first process has ended when the kernel has ended the rest of its namespace.
-    if psutil.wait_procs(dying, _DEATH_SECONDS_MAX)[1]:
+    if psutil.wait_procs(dying, _DEATH_TIMEOUT_SECONDS)[1]:
         raise FailedPrecondition("the processes of a host do not die")
     processes.reap()
 
@@ -322,7 +322,7 @@ def _ip(words: Sequence[str], inside: int = 0) -> None:
 
 def _await_line(process: subprocess.Popen[bytes], log: Path) -> None:
     assert process.stdout is not None
-    ready = select.select([process.stdout], [], [], _PLUG_SECONDS_MAX)[0]
+    ready = select.select([process.stdout], [], [], _PLUG_TIMEOUT_SECONDS)[0]
     if not ready or not process.stdout.readline():
         raise FailedPrecondition("cannot make namespaces: " + " / ".join(processes.log_tail(log, 3)))
 

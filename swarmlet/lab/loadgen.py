@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 IN_FLIGHT_MAX = 2000
-ANSWER_BYTES_MAX = 1 << 20
+RESPONSE_BYTES_MAX = 1 << 20
 _SAMPLES_KEPT = 10
 _STEPS = 10
 """The timeout is counted in this many steps."""
@@ -59,7 +59,7 @@ class RequestFailed(Exception):
     """The reason why a request got no complete answer with status 200."""
 
 
-class Load:
+class LoadGenerator:
     """Requests at `rate` per second to `targets` in turn, from `start` until `stop`.
 
     Each request uses a connection of its own, or with `keep_alive` one of those kept
@@ -79,7 +79,7 @@ class Load:
         self._used = list(self._targets)
         self._rate = rate
         self._timeout = timeout
-        self._in_flight = Background()
+        self._in_flight = TaskSet()
         self._pacer: asyncio.Task[None] | None = None
         self._timekeeper: asyncio.Task[None] | None = None
         self._step = 0
@@ -87,7 +87,7 @@ class Load:
         """The timeouts of requests in flight, with the step in which each request began."""
         self._began = 0.0
 
-    async def __aenter__(self) -> Load:
+    async def __aenter__(self) -> LoadGenerator:
         self.start()
         return self
 
@@ -192,7 +192,7 @@ class Load:
 
 async def fetch(url: str, *, timeout: float = 5.0) -> Outcome:
     """One request."""
-    return await Load([url], rate=1.0, timeout=timeout).once()
+    return await LoadGenerator([url], rate=1.0, timeout=timeout).once()
 
 
 class _Target:
@@ -238,16 +238,16 @@ class _Target:
     async def _exchange(self, connection: _Connection) -> bytes:
         kept = False
         try:
-            answer = await connection.exchange(self._request)
-            kept = self._keep_alive and answer.is_reusable
+            response = await connection.exchange(self._request)
+            kept = self._keep_alive and response.is_reusable
         finally:
             if kept:
                 self._idle.append(connection)
             else:
                 connection.close()
-        if answer.status != b"200":
-            raise RequestFailed(f"status {answer.status.decode(errors='replace')}")
-        return answer.body
+        if response.status != b"200":
+            raise RequestFailed(f"status {response.status.decode(errors='replace')}")
+        return response.body
 
 
 class _NothingRead(Exception):
@@ -255,7 +255,7 @@ class _NothingRead(Exception):
 
 
 @dataclass(frozen=True)
-class _Answer:
+class _Response:
     status: bytes
     body: bytes
     is_reusable: bool
@@ -268,17 +268,17 @@ class _Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._received = b""
         self._lost = False
-        self._answer: asyncio.Future[_Answer] | None = None
+        self._response: asyncio.Future[_Response] | None = None
 
-    async def exchange(self, request: bytes) -> _Answer:
+    async def exchange(self, request: bytes) -> _Response:
         """Raises _NothingRead or RequestFailed when the connection ends before the answer does."""
         assert self._transport is not None
         if self._lost:
             raise _NothingRead("closed without an answer")
         self._received = b""
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
-        return await self._answer
+        return await self._response
 
     def close(self) -> None:
         if self._transport is not None:
@@ -290,10 +290,10 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if len(self._received) > ANSWER_BYTES_MAX:
-            self._end(error=RequestFailed(f"an answer of more than {ANSWER_BYTES_MAX} bytes"))
-        elif (answer := _parse(self._received, is_all=False)) is not None:
-            self._end(answer)
+        if len(self._received) > RESPONSE_BYTES_MAX:
+            self._end(error=RequestFailed(f"an answer of more than {RESPONSE_BYTES_MAX} bytes"))
+        elif (response := _parse(self._received, is_all=False)) is not None:
+            self._end(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost = True
@@ -302,22 +302,22 @@ class _Connection(asyncio.Protocol):
             self._end(error=_NothingRead(reason))
         elif exc is not None:
             self._end(error=RequestFailed(f"read: {getattr(exc, 'strerror', None) or exc}"))
-        elif (answer := _parse(self._received, is_all=True)) is not None:
-            self._end(answer)
+        elif (response := _parse(self._received, is_all=True)) is not None:
+            self._end(response)
         else:
             where = "body" if b"\r\n\r\n" in self._received else "headers"
             self._end(error=RequestFailed(f"closed inside the {where}"))
 
-    def _end(self, answer: _Answer | None = None, error: Exception | None = None) -> None:
-        if self._answer is None or self._answer.done():
+    def _end(self, response: _Response | None = None, error: Exception | None = None) -> None:
+        if self._response is None or self._response.done():
             return
         if error is not None:
-            self._answer.set_exception(error)
-        elif answer is not None:
-            self._answer.set_result(answer)
+            self._response.set_exception(error)
+        elif response is not None:
+            self._response.set_result(response)
 
 
-def _parse(received: bytes, *, is_all: bool) -> _Answer | None:
+def _parse(received: bytes, *, is_all: bool) -> _Response | None:
     """The answer, if `received` holds one whole; one without a length ends with its connection."""
     head, end, body = received.partition(b"\r\n\r\n")
     if not end:
@@ -333,5 +333,5 @@ def _parse(received: bytes, *, is_all: bool) -> _Answer | None:
                 reusable = value.strip().lower() == b"keep-alive"
     code = b"".join(status.split(b" ", 2)[1:2])
     if length >= 0:
-        return _Answer(code, body[:length], reusable) if len(body) >= length else None
-    return _Answer(code, body, False) if is_all else None
+        return _Response(code, body[:length], reusable) if len(body) >= length else None
+    return _Response(code, body, False) if is_all else None

@@ -18,8 +18,8 @@ from pathlib import Path
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime import procfs
 
-KILL_SECONDS_MAX = 10.0
-_GROUP_SECONDS_MAX = 5.0
+KILL_TIMEOUT_SECONDS = 10.0
+_GROUP_TIMEOUT_SECONDS = 5.0
 _ROUND_SECONDS = 0.02
 _LOADING_SECONDS = 0.001
 _ENVIRONMENT_END = 48
@@ -84,7 +84,7 @@ def groups(prefix: str) -> list[Path]:
 
 def remove_groups(prefix: str) -> None:
     """Removes groups with all below them; their processes must have ended. Raises FailedPrecondition."""
-    deadline = time.monotonic() + _GROUP_SECONDS_MAX
+    deadline = time.monotonic() + _GROUP_TIMEOUT_SECONDS
     while left := groups(prefix):
         for group in left:
             for below, _, _ in os.walk(group, topdown=False):
@@ -123,7 +123,7 @@ def send(pids: Iterable[int], number: signal.Signals) -> None:
 def stop_all(find: Callable[[], frozenset[int]]) -> None:
     """Freezes the processes that `find` returns until none of them runs: a process may fork meanwhile."""
     # Nothing reports that another process's child has stopped: look again.
-    deadline = time.monotonic() + KILL_SECONDS_MAX
+    deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
     while running := {pid for pid in find() if not is_stopped(pid)}:
         if time.monotonic() > deadline:
             raise FailedPrecondition(f"processes {sorted(running)} do not stop")
@@ -138,7 +138,7 @@ def kill_all(find: Callable[[], frozenset[int]]) -> None:
     then dies at once, so that no other process waits for the frozen ones. Blocking; returns when
     `find` finds nothing more.
     """
-    deadline = time.monotonic() + KILL_SECONDS_MAX
+    deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
     while pids := find():
         if time.monotonic() > deadline:
             raise FailedPrecondition(f"processes {sorted(pids)} do not die")

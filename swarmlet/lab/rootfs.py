@@ -98,22 +98,22 @@ def _has(directory: Path, program: str) -> bool:
 
 def _python_of(directory: Path) -> str:
     """The version of its Python, such as 3.13."""
-    wanted = ".".join(map(str, PYTHON_MIN))
+    desired = ".".join(map(str, PYTHON_MIN))
     if not _has(directory, "python3"):
         raise FailedPrecondition(
-            f"{directory} has no Python, and Swarmlet needs {wanted} or newer; "
+            f"{directory} has no Python, and Swarmlet needs {desired} or newer; "
             f"`chroot {directory} apt-get install python3-venv` adds it"
         )
     done = _run(directory, ["/usr/bin/python3", "-c", _ASK_PYTHON])
-    said = tuple(map(int, done.stdout.split()))
-    if said and said < PYTHON_MIN:
-        version = ".".join(map(str, said))
-        raise FailedPrecondition(f"{directory} has Python {version}, and Swarmlet needs {wanted} or newer")
+    output = tuple(map(int, done.stdout.split()))
+    if output and output < PYTHON_MIN:
+        version = ".".join(map(str, output))
+        raise FailedPrecondition(f"{directory} has Python {version}, and Swarmlet needs {desired} or newer")
     if done.returncode != 0:
         lacks = "ModuleNotFoundError" in done.stderr
         hint = f"; `chroot {directory} apt-get install python3-venv` adds what it lacks" if lacks else ""
         raise FailedPrecondition(f"the Python of {directory} does not work: {_last_line(done)}{hint}")
-    return ".".join(map(str, said))
+    return ".".join(map(str, output))
 
 
 def _make_environment(directory: Path, environment: Path, needs: Sequence[str]) -> None:

@@ -15,17 +15,17 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
 from swarmlet.api.ids import new_id
 from swarmlet.manager.dispatcher.sessions import Sessions
-from swarmlet.manager.dispatcher.validation import check_answer
+from swarmlet.manager.dispatcher.validation import check_response
 from swarmlet.util.task_set import cancel
 
-ANSWER_SECONDS = 20.0
+RESPONSE_SECONDS = 20.0
 """How long an agent may take for its first answer, unless the caller gives it more time."""
 WAITING_MAX = 16
 """Messages in each direction."""
 REFUSAL_LENGTH_MAX = 1_000
 
 
-class AgentCalls:
+class AgentRpc:
     def __init__(self, sessions: Sessions, *, rng: random.Random) -> None:
         self._sessions = sessions
         self._rng = rng
@@ -41,7 +41,7 @@ class AgentCalls:
         request: pb.AgentCall,
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         *,
-        seconds: float = ANSWER_SECONDS,
+        seconds: float = RESPONSE_SECONDS,
     ) -> AsyncGenerator[pb.AgentAnswer, None]:
         """Yields the agent's answers until the call ends. Closing the generator makes the agent stop.
 
@@ -49,64 +49,64 @@ class AgentCalls:
         answer within `seconds`; FailedPrecondition if the agent refuses the call.
         """
         call = _Call(node_id)
-        asked = pb.AgentCall()
-        asked.CopyFrom(request)
-        asked.id = new_id(self._rng)
-        self._calls[asked.id] = call
+        requested = pb.AgentCall()
+        requested.CopyFrom(request)
+        requested.id = new_id(self._rng)
+        self._calls[requested.id] = call
         helpers: list[asyncio.Task[None]] = []
         try:
             is_there = await self._sessions.connected(node_id)
-            if not is_there or not self._sessions.ask(node_id, pb.ManagerMessage(call=asked)):
+            if not is_there or not self._sessions.send_request(node_id, pb.ManagerMessage(call=requested)):
                 raise Unavailable("it is not available")
             helpers.append(asyncio.create_task(self._finish(call)))
             if inputs is not None:
                 helpers.append(asyncio.create_task(call.feed(inputs)))
             try:
-                answer = await asyncio.wait_for(call.answers.get(), seconds)
+                response = await asyncio.wait_for(call.answers.get(), seconds)
             except TimeoutError:
                 raise Unavailable(f"it did not answer within {seconds:.0f} s") from None
-            while answer is not None:
-                if answer.HasField("refusal"):
-                    raise FailedPrecondition(answer.refusal[:REFUSAL_LENGTH_MAX])
-                yield answer
-                answer = await call.answers.get()
+            while response is not None:
+                if response.HasField("refusal"):
+                    raise FailedPrecondition(response.refusal[:REFUSAL_LENGTH_MAX])
+                yield response
+                response = await call.answers.get()
             if not call.is_complete:
                 raise Unavailable("it was disconnected")
         finally:
-            del self._calls[asked.id]
+            del self._calls[requested.id]
             call.ended.set()
             if not call.is_complete:
-                closing = pb.AgentCall(id=asked.id, close=True)
-                self._sessions.ask(node_id, pb.ManagerMessage(call=closing))
+                closing = pb.AgentCall(id=requested.id, close=True)
+                self._sessions.send_request(node_id, pb.ManagerMessage(call=closing))
             await cancel(*helpers)
 
     async def answer(
-        self, node_id: str, answers: AsyncIterator[pb.AgentAnswer]
+        self, node_id: str, responses: AsyncIterator[pb.AgentAnswer]
     ) -> AsyncGenerator[pb.ExecInput, None]:
         """The agent's side of a call: takes its answers and yields the caller's input, until the call ends.
 
         Raises NotFound if no call is waiting for the answer, InvalidArgument if an answer is too large.
         """
-        first = await anext(answers, None)
+        first = await anext(responses, None)
         call = self._calls.get(first.call_id) if first is not None else None
         if first is None or call is None or call.node_id != node_id or call.is_answered:
             raise NotFound("no call is waiting for this answer")
         call.is_answered = True
-        taking = asyncio.create_task(call.take(first, answers))
+        taking = asyncio.create_task(call.take(first, responses))
         ended = asyncio.create_task(call.ended.wait())
         try:
             while True:
-                told = asyncio.create_task(call.inputs.get())
+                reported = asyncio.create_task(call.inputs.get())
                 try:
-                    waits: list[asyncio.Future[Any]] = [told, taking, ended]
+                    waits: list[asyncio.Future[Any]] = [reported, taking, ended]
                     await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 finally:
-                    told.cancel()
+                    reported.cancel()
                 if taking.done():
                     taking.result()
                 if taking.done() or ended.done():
                     return
-                yield told.result()
+                yield reported.result()
         finally:
             call.is_over.set()
             await cancel(taking, ended)
@@ -140,9 +140,9 @@ class _Call:
 
     async def take(self, first: pb.AgentAnswer, others: AsyncIterator[pb.AgentAnswer]) -> None:
         """Raises InvalidArgument."""
-        check_answer(first)
+        check_response(first)
         await self.answers.put(first)
-        async for answer in others:
-            check_answer(answer)
-            await self.answers.put(answer)
+        async for response in others:
+            check_response(response)
+            await self.answers.put(response)
         self.is_complete = True

@@ -13,12 +13,12 @@ from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.rotation import ROOT_ROTATION
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
-from swarmlet.manager.secret_gc import OldVersions
-from swarmlet.manager.usage import UsageBook
+from swarmlet.manager.secret_gc import SecretGarbageCollector
+from swarmlet.manager.usage import UsageCache
 from swarmlet.manager.volume_claims import VolumeClaims
 
 
-def all_controllers(usage: UsageBook) -> list[Controller]:
+def all_controllers(usage: UsageCache) -> list[Controller]:
     """New controllers for one term of leadership; `usage` has the CPU use of tasks, as agents report it."""
     return [
         REPLICATED,
@@ -32,6 +32,6 @@ def all_controllers(usage: UsageBook) -> list[Controller]:
         Reaper(),
         ROOT_ROTATION,
         OVERLAY_KEYS,
-        OldVersions(),
+        SecretGarbageCollector(),
         feature_level(),
     ]

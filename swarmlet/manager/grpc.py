@@ -13,8 +13,8 @@ import grpc.aio
 
 from swarmlet.api import pb
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.control.grpc import telling_errors
-from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.control.grpc import reporting_errors
+from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.logbroker import LogBroker
@@ -29,7 +29,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     dispatcher: Dispatcher
     broker: LogBroker
     reports: ReportCollector
-    calls: AgentCalls
+    calls: AgentRpc
     leader_address: Callable[[], str]
     """Where the present leader serves this port, or empty."""
 
@@ -38,21 +38,21 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     ) -> AsyncIterator[pb.ManagerMessage]:
         node_id = peer_of(context).node_id
         session = hold_session(self.dispatcher, node_id, host_of(context.peer()), request_iterator)
-        async with telling_errors(context, self.leader_address), aclosing(session) as messages:
+        async with reporting_errors(context, self.leader_address), aclosing(session) as messages:
             async for message in messages:
                 yield message
 
     async def PublishLogs(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.LogBatch], context: _Context
     ) -> pb.LogPublished:
-        async with telling_errors(context, self.leader_address):
+        async with reporting_errors(context, self.leader_address):
             await self.broker.publish(peer_of(context).node_id, request_iterator)
         return pb.LogPublished()
 
     async def ReportNetworks(  # noqa: N802
         self, request: pb.NetworkReport, context: _Context
     ) -> pb.NetworkReported:
-        async with telling_errors(context, self.leader_address):
+        async with reporting_errors(context, self.leader_address):
             self.reports.take(peer_of(context).node_id, request)
         return pb.NetworkReported()
 
@@ -60,7 +60,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context
     ) -> AsyncIterator[pb.ExecInput]:
         answering = self.calls.answer(peer_of(context).node_id, request_iterator)
-        async with telling_errors(context, self.leader_address), aclosing(answering) as inputs:
+        async with reporting_errors(context, self.leader_address), aclosing(answering) as inputs:
             async for message in inputs:
                 yield message
 

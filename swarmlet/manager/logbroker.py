@@ -33,7 +33,7 @@ from swarmlet.util.task_set import cancel
 
 QUEUE_BATCHES_MAX = 64
 WARNINGS_MAX = 100
-TOLD_MAX = 10_000
+REPORTED_MAX = 10_000
 TASKS_LISTED_MAX = 10
 ERROR_LENGTH_MAX = 1_000
 SESSION_END_SECONDS = 2.0
@@ -110,7 +110,7 @@ class LogBroker:
         for task_id in options.since_of_task:
             if task_id not in part.task_ids:
                 del subscription.options.since_of_task[task_id]
-        if not self.sessions.ask(part.node_id, pb.ManagerMessage(log_subscription=subscription)):
+        if not self.sessions.send_request(part.node_id, pb.ManagerMessage(log_subscription=subscription)):
             return False
         self._parts[part.id] = part
         return True
@@ -118,7 +118,7 @@ class LogBroker:
     def close(self, part: _Part) -> None:
         if self._parts.pop(part.id, None) is not None:
             closing = pb.LogSubscription(id=part.id, close=True)
-            self.sessions.ask(part.node_id, pb.ManagerMessage(log_subscription=closing))
+            self.sessions.send_request(part.node_id, pb.ManagerMessage(log_subscription=closing))
 
     def names(self, task_ids: Iterable[str]) -> list[str]:
         """The names by which users know the tasks' slots, without duplicates."""
@@ -168,7 +168,7 @@ class _Reading:
         self._queue: asyncio.Queue[pb.ServiceLogsResponse | None] = asyncio.Queue()
         self._room = asyncio.Semaphore(QUEUE_BATCHES_MAX)
         self._warnings: dict[str, None] = {}
-        self._told: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, str]] = set()
         """Which tasks' logs are missing, and why: what was said once is not repeated."""
 
     def add(self, tasks: Iterable[pb.Task]) -> None:
@@ -262,7 +262,7 @@ class _Reading:
     async def _until_lost(self, part: _Part) -> None:
         """Returns when the node's session has ended, or only the connection on which it sends the lines."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(None) as part.patience:
+            async with asyncio.timeout(None) as part.timeout:
                 await self._broker.sessions.disconnected(part.node_id)
 
     def _end(self, part: _Part) -> None:
@@ -277,11 +277,11 @@ class _Reading:
 
     def _warn(self, node_id: str, what: str, tasks: Sequence[str]) -> None:
         """Once for each of the tasks."""
-        news = [name for name in tasks if (name, what) not in self._told]
-        if not news or len(self._told) >= TOLD_MAX or len(self._warnings) >= WARNINGS_MAX:
+        updates = [name for name in tasks if (name, what) not in self._reported]
+        if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
-        self._told.update((name, what) for name in news)
-        listed = few(news, TASKS_LISTED_MAX)
+        self._reported.update((name, what) for name in updates)
+        listed = few(updates, TASKS_LISTED_MAX)
         hostname = self._broker.store.view.hostname(node_id)
         text = f"incomplete log stream: node {hostname} {what}"
         self._warnings[f"{text} ({listed})" if listed else text] = None
@@ -297,13 +297,13 @@ class _Part:
     task_ids: frozenset[str]
     id: str = ""
     is_away: bool = False
-    patience: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
+    timeout: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
     """For the end of the node's session; without a limit until `cut_off`."""
 
     def cut_off(self) -> None:
         """Call when the connection for the lines has ended before they did; normally the session ends too."""
-        if self.patience.when() is None:
-            self.patience.reschedule(asyncio.get_running_loop().time() + SESSION_END_SECONDS)
+        if self.timeout.when() is None:
+            self.timeout.reschedule(asyncio.get_running_loop().time() + SESSION_END_SECONDS)
 
 
 def _may_have_logs(task: pb.Task) -> bool:

@@ -65,14 +65,14 @@ class Plan:
     The state moves on between two steps, and edits check what they rely on, as always. The other fields may
     be filled on the way: they are read afterwards.
     """
-    look_again: datetime | None = None
+    requeue: datetime | None = None
     """When time alone will change the plan (a delay that ends)."""
     others: list[Key] = field(default_factory=list)
     """Keys that have to be planned now too, each once, however many plans name them."""
 
-    def look_again_at(self, at: datetime) -> None:
+    def requeue_at(self, at: datetime) -> None:
         """Asks for another look at `at`. Of several times, the earliest counts."""
-        self.look_again = at if self.look_again is None else min(self.look_again, at)
+        self.requeue = at if self.requeue is None else min(self.requeue, at)
 
 
 class Controller(Protocol):
@@ -115,7 +115,7 @@ class ClusterController:
         cluster = view.cluster()
         due = self.due(cluster, view, now) if cluster is not None else None
         if isinstance(due, datetime):
-            return Plan(look_again=due)
+            return Plan(requeue=due)
         return Plan([partial(self._take, now)] if due is not None else [])
 
     def _take(self, now: datetime, tx: Transaction) -> None:
@@ -240,8 +240,8 @@ class ReconcileLoop:
             yield from plan.gradual
             yield from plan.edits
             yield None
-            if plan.look_again is not None:
-                wait_seconds = min((plan.look_again - self._now()).total_seconds(), WAIT_SECONDS_MAX)
+            if plan.requeue is not None:
+                wait_seconds = min((plan.requeue - self._now()).total_seconds(), WAIT_SECONDS_MAX)
                 self._timers[key] = asyncio.get_running_loop().time() + wait_seconds
             self._add(plan.others)
         except Exception:

@@ -22,12 +22,12 @@ from swarmlet.manager.dispatcher.validation import check_network_report
 from swarmlet.store.store import Store
 from swarmlet.util.task_set import cancel
 
-NODE_SECONDS_MAX = 20.0
+NODE_TIMEOUT_SECONDS = 20.0
 """For one node's report; agents themselves give up after 15 s."""
-ASKED_AT_ONCE_MAX = 64
+CONCURRENT_REQUESTS_MAX = 64
 NO_SESSION = "it has no session with the leader"
 DISCONNECTED = "it was disconnected before it answered"
-NO_ANSWER = f"it did not answer within {NODE_SECONDS_MAX:.0f} s"
+NO_RESPONSE = f"it did not answer within {NODE_TIMEOUT_SECONDS:.0f} s"
 
 log = structlog.get_logger(__name__)
 
@@ -44,21 +44,21 @@ class ReportCollector:
         self._rng = rng
         self._awaited: dict[str, tuple[str, asyncio.Future[pb.NetworkReport]]] = {}
         """By examination: the node that is to answer, and where its answer goes."""
-        self._asking = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
+        self._requesting = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
     async def network_reports(
         self, network_ids: tuple[str, ...], service_id: str
     ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
         """Yields one result per node as it arrives: its report, or the reason why there is none."""
-        asked = [
-            asyncio.ensure_future(self._ask_again(node.id, network_ids, service_id))
+        requested = [
+            asyncio.ensure_future(self._retry(node.id, network_ids, service_id))
             for node in self._store.view.nodes
         ]
         try:
-            for answer in asyncio.as_completed(asked):
-                yield await answer
+            for response in asyncio.as_completed(requested):
+                yield await response
         finally:
-            await cancel(*asked)
+            await cancel(*requested)
 
     def take(self, node_id: str, report: pb.NetworkReport) -> None:
         """Raises InvalidArgument if the report is too large, NotFound if no diagnosis is waiting for it."""
@@ -68,37 +68,41 @@ class ReportCollector:
             raise NotFound("no diagnosis is waiting for this report")
         awaited[1].set_result(report)
 
-    async def _ask_again(
+    async def _retry(
         self, node_id: str, network_ids: tuple[str, ...], service_id: str
     ) -> pb.NodeNetworkReport:
         """Asks a second time if the node has lost its session and returns."""
-        of_node = await self._ask(node_id, network_ids, service_id)
+        of_node = await self._send_request(node_id, network_ids, service_id)
         if of_node.error not in (NO_SESSION, DISCONNECTED) or not await self._sessions.returns(node_id):
             return of_node
-        return await self._ask(node_id, network_ids, service_id)
+        return await self._send_request(node_id, network_ids, service_id)
 
-    async def _ask(self, node_id: str, network_ids: tuple[str, ...], service_id: str) -> pb.NodeNetworkReport:
-        async with self._asking:
+    async def _send_request(
+        self, node_id: str, network_ids: tuple[str, ...], service_id: str
+    ) -> pb.NodeNetworkReport:
+        async with self._requesting:
             of_node = pb.NodeNetworkReport(node_id=node_id)
             of_node.asked.FromDatetime(self._now())
             examination = pb.NetworkExamination(
                 id=new_id(self._rng), network_ids=network_ids, service_id=service_id
             )
-            answer: asyncio.Future[pb.NetworkReport] = asyncio.get_running_loop().create_future()
+            response: asyncio.Future[pb.NetworkReport] = asyncio.get_running_loop().create_future()
             lost = asyncio.create_task(self._sessions.disconnected(node_id))
-            self._awaited[examination.id] = (node_id, answer)
+            self._awaited[examination.id] = (node_id, response)
             try:
-                if self._sessions.ask(node_id, pb.ManagerMessage(network_examination=examination)):
-                    waits: list[asyncio.Future[Any]] = [answer, lost]
-                    await asyncio.wait(waits, timeout=NODE_SECONDS_MAX, return_when=asyncio.FIRST_COMPLETED)
-                    of_node.error = DISCONNECTED if lost.done() else NO_ANSWER
+                if self._sessions.send_request(node_id, pb.ManagerMessage(network_examination=examination)):
+                    waits: list[asyncio.Future[Any]] = [response, lost]
+                    await asyncio.wait(
+                        waits, timeout=NODE_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                    )
+                    of_node.error = DISCONNECTED if lost.done() else NO_RESPONSE
                 else:
                     of_node.error = NO_SESSION
             finally:
                 del self._awaited[examination.id]
                 lost.cancel()
-            if answer.done():
+            if response.done():
                 of_node.error = ""
-                of_node.report.CopyFrom(answer.result())
+                of_node.report.CopyFrom(response.result())
             of_node.answered.FromDatetime(self._now())
             return of_node

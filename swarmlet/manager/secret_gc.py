@@ -16,7 +16,7 @@ from swarmlet.store.tables import Tables, kind_of
 from swarmlet.store.watch import Change
 
 
-class OldVersions:
+class SecretGarbageCollector:
     name = "old-versions"
 
     def keys(self, change: Change) -> Iterable[Key]:

@@ -19,18 +19,18 @@ KEPT = AVERAGED * INTERVAL_MAX
 _Samples = list[tuple[datetime, int]]
 
 
-class UsageBook:
+class UsageCache:
     def __init__(self) -> None:
         self._tasks_of: dict[str, dict[str, _Samples]] = {}
 
     def note(self, node_id: str, tasks: Iterable[pb.TaskUsage], at: datetime) -> None:
         """Takes a node's report; tasks that are not in it any more are forgotten."""
         known = self._tasks_of.pop(node_id, {})
-        present = {
+        current = {
             task.task_id: [*_recent(known.get(task.task_id, ()), at), (at, task.nano_cpus)] for task in tasks
         }
-        if present:
-            self._tasks_of[node_id] = present
+        if current:
+            self._tasks_of[node_id] = current
 
     def nano_cpus(self, task: pb.Task, now: datetime, interval: timedelta) -> float | None:
         """The task's average CPU use in the last reports, in billionths of a CPU; None if not reported."""

@@ -16,16 +16,16 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.api.taskstate import is_occupying, is_wanted_up
+from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.resources.volume_calls import call_node
-from swarmlet.manager.orchestrator.context import Situation
+from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.volumes import users_of, write_claim
 from swarmlet.store.watch import WatchOverflow
-from swarmlet.util.task_set import Background, first_of
+from swarmlet.util.task_set import TaskSet, first_of
 
 PROGRESS_SECONDS = 0.5
 RETRY_SECONDS = 1.0
@@ -35,7 +35,7 @@ log = structlog.get_logger(__name__)
 
 async def keep_moving(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
     """Runs until cancelled."""
-    moves = Background()
+    moves = TaskSet()
     running: dict[str, asyncio.Task[None]] = {}
     try:
         with store.watching(lambda change: isinstance(change.current, pb.VolumeClaim)) as watcher:
@@ -98,25 +98,25 @@ class _Move:
                 if node is None or node.status.state == pb.NODE_STATE_DOWN:
                     raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
                 await self._store.batch(
-                    replace(Situation(view, service, self._now()), task)
+                    replace(PlanContext(view, service, self._now()), task)
                     for task in users
-                    if is_wanted_up(task) and (service := view.services.get(task.service_id)) is not None
+                    if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
                 )
                 with suppress(WatchOverflow):
                     await watcher.next()
 
     async def _read(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
         """Ends only by an error: the move is over when the target says so."""
-        async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as answers:
-            async for answer in answers:
-                if answer.data:
-                    self._copied_bytes += len(answer.data)
-                    await inputs.put(pb.ExecInput(stdin=answer.data))
-                elif answer.is_done:
+        async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as responses:
+            async for response in responses:
+                if response.data:
+                    self._copied_bytes += len(response.data)
+                    await inputs.put(pb.ExecInput(stdin=response.data))
+                elif response.is_done:
                     self._state = pb.VOLUME_MOVE_STATE_VERIFYING
                     await inputs.put(pb.ExecInput(stdin_closed=True))
-                elif answer.checksum:
-                    checksum.set_result(answer.checksum)
+                elif response.checksum:
+                    checksum.set_result(response.checksum)
         if not checksum.done():
             raise FailedPrecondition(f"node {self._claim.spec.hostname} did not finish the copy")
         await asyncio.Future()
@@ -127,16 +127,16 @@ class _Move:
                 yield await inputs.get()
 
         call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=self._claim.move.labels))
-        async with aclosing(self._call(self._target, call, queued())) as answers:
-            async for answer in answers:
-                if answer.checksum:
-                    if answer.checksum != await checksum:
+        async with aclosing(self._call(self._target, call, queued())) as responses:
+            async for response in responses:
+                if response.checksum:
+                    if response.checksum != await checksum:
                         raise FailedPrecondition(
                             "the copy differs from the original: something wrote to the volume meanwhile, "
                             "or the target's file system cannot store all of its attributes"
                         )
                     await inputs.put(pb.ExecInput(commit=True))
-                elif answer.is_done:
+                elif response.is_done:
                     return
         raise FailedPrecondition(f"node {self._store.view.hostname(self._target)} did not finish the copy")
 

@@ -24,7 +24,7 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Joined:
+class Endpoint:
     """A container's end on a cluster network, as the engine asked for it."""
 
     endpoint: str
@@ -58,7 +58,7 @@ class Attachments:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._networks: dict[str, str] = {}
-        self._joined: dict[str, Joined] = {}
+        self._joined: dict[str, Endpoint] = {}
         self._writing = asyncio.Lock()
 
     def load(self) -> None:
@@ -68,7 +68,8 @@ class Attachments:
             networks = {str(key): str(value) for key, value in raw["networks"].items()}
             services = raw.get("services", {})
             joined = [
-                Joined(**{"service_id": services.get(each["endpoint"], ""), **each}) for each in raw["joined"]
+                Endpoint(**{"service_id": services.get(each["endpoint"], ""), **each})
+                for each in raw["joined"]
             ]
             for each in joined:
                 IPv4Interface(each.address)
@@ -90,10 +91,10 @@ class Attachments:
         """The cluster network that a network of the engine stands for."""
         return self._networks.get(engine_network)
 
-    def get(self, endpoint: str) -> Joined | None:
+    def get(self, endpoint: str) -> Endpoint | None:
         return self._joined.get(endpoint)
 
-    def all(self) -> list[Joined]:
+    def all(self) -> list[Endpoint]:
         return list(self._joined.values())
 
     def addresses(self) -> dict[str, set[IPv4Address]]:
@@ -111,7 +112,7 @@ class Attachments:
         if self._networks.pop(engine_network, None) is not None:
             await self._save()
 
-    async def put(self, joined: Joined) -> None:
+    async def put(self, joined: Endpoint) -> None:
         self._joined[joined.endpoint] = joined
         await self._save()
 

@@ -1,6 +1,6 @@
 """The cluster's networks in this node's kernel.
 
-`KernelPlane` is what the agent uses with a Docker Engine, on kernels that can do it. It puts together the
+`KernelDataplane` is what the agent uses with a Docker Engine, on kernels that can do it. It puts together the
 `driver`, through which the engine plugs containers in, and the `reconciler`, which makes the kernel match the
 managers' endpoint table. Every few seconds it repairs what other programs have changed in the kernel.
 """
@@ -23,7 +23,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import ENGINE_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
-from swarmlet.network.diagnostics.report import Faults, Vantage, examine
+from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
@@ -31,7 +31,7 @@ from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.plugin.driver import OverlayDriver
 from swarmlet.network.plugin.server import DIRECTORY, DockerPlugin
-from swarmlet.network.proxy.port_probes import needs_another_look, put_right
+from swarmlet.network.proxy.port_probes import needs_another_probe, put_right
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
@@ -40,7 +40,7 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Balancer
 from swarmlet.util.task_set import cancel
 
-__all__ = ["KernelPlane", "can_encrypt", "can_overlay", "remove_former_nodes"]
+__all__ = ["KernelDataplane", "can_encrypt", "can_overlay", "remove_former_nodes"]
 
 REPAIR_SECONDS = 5.0
 UNTOLD = "no manager has told this node of its networks yet"
@@ -48,7 +48,7 @@ UNTOLD = "no manager has told this node of its networks yet"
 log = structlog.get_logger(__name__)
 
 
-class KernelPlane:
+class KernelDataplane:
     """One event loop.
 
     `start` comes first. After `close` everything in the kernel goes on working, until a successor takes over.
@@ -67,7 +67,7 @@ class KernelPlane:
         plugins: Path = DIRECTORY,
         without_encryption: str = "",
         balances_ipv6: bool = True,
-        guests_changed: Callable[[], None] = lambda: None,
+        standalone_changed: Callable[[], None] = lambda: None,
     ) -> None:
         """`address`: of this node, for VXLAN packets. `state`: a file of its own. `ports` publishes what the
         kernel does not. `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt,
@@ -79,7 +79,11 @@ class KernelPlane:
         self._ports = PublishedPorts(node_id, overlays.attach, ports)
         self._attachments = attachments = Attachments(state)
         self._sandboxes = Sandboxes(
-            attachments, node_id=node_id, make_balancer=make_balancer, rng=rng, guests_changed=guests_changed
+            attachments,
+            node_id=node_id,
+            make_balancer=make_balancer,
+            rng=rng,
+            standalone_changed=standalone_changed,
         )
         self._reconciler = Reconciler(
             attachments,
@@ -91,7 +95,9 @@ class KernelPlane:
             without_encryption=without_encryption,
             balances_ipv6=balances_ipv6,
         )
-        self.driver = OverlayDriver(attachments, overlays, self._sandboxes, self._reconciler, guests_changed)
+        self.driver = OverlayDriver(
+            attachments, overlays, self._sandboxes, self._reconciler, standalone_changed
+        )
         self._plugin = DockerPlugin(self.driver, name=ENGINE_DRIVER, directory=plugins)
         self._repairing: asyncio.Task[None] | None = None
         self.repaired = self._reconciler.repaired
@@ -163,9 +169,9 @@ class KernelPlane:
         error = self._reconciler.error
         return [*([error] if error else []), *self._ports.embedded.errors()]
 
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Reports what is wrong, for a manager. Takes some seconds."""
-        faults = Faults()
+        faults = Drift()
         table = self._reconciler.table or EndpointTable()
         with suppress(SwarmletError, OSError):
             # What the kernel refuses is reported with `errors`.
@@ -176,22 +182,22 @@ class KernelPlane:
         )
         ports = await probe()
         repaired = self.repaired["published_port"]
-        if needs_another_look(ports) or examination.network_ids:
+        if needs_another_probe(ports) or examination.network_ids:
             with suppress(SwarmletError, OSError):
                 await self._reconciler.sync(verify=True, faults=faults)
-        if needs_another_look(ports):
+        if needs_another_probe(ports):
             again = await probe()
             ports = put_right(ports, again) if self.repaired["published_port"] > repaired else again
         report = pb.NetworkReport()
         if examination.network_ids or not examination.service_id:
-            report = await examine(
+            report = await diagnose(
                 examination,
                 node_id=self._node_id,
                 address=self._address,
                 table=table,
                 faults=faults,
                 containers=[
-                    Vantage(sandbox.run, dict(sandbox.callers), addresses6=dict(sandbox.callers6))
+                    ProbeSource(sandbox.run, dict(sandbox.callers), addresses6=dict(sandbox.callers6))
                     for sandbox in self._sandboxes.opened()
                 ],
                 rng=self._rng,

@@ -72,22 +72,22 @@ class Reader:
         """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
         self._services = ServiceReader(lambda service: list(_on_networks(service, without_ipv6=without_ipv6)))
 
-    def read(self, table: EndpointTable) -> Intended:
+    def read(self, table: EndpointTable) -> DesiredState:
         found: dict[str, list[_OnNetwork]] = defaultdict(list)
         for on_networks in self._services.read(table.services):
             for each in on_networks:
                 found[each.network_id].append(each)
-        return Intended(table, found, _name_table(table, found))
+        return DesiredState(table, found, _name_table(table, found))
 
 
 @dataclass(frozen=True)
-class Intended:
+class DesiredState:
     table: EndpointTable
     _services: Mapping[str, Sequence[_OnNetwork]]
     """By network."""
     names: NameTable
     ways_back: Sequence[IPv4Address] | None = None
-    """As `sandbox.Wanted.ways_back`; None if no task needs to see its clients' addresses."""
+    """As `sandbox.SandboxSpec.ways_back`; None if no task needs to see its clients' addresses."""
 
     def overlay_specs(
         self, node_id: str, attached: Mapping[str, Collection[IPv4Address]]
@@ -114,10 +114,10 @@ class Intended:
         return specs
 
     def encryption_keys(self) -> EncryptionKeys | None:
-        told = self.table.overlay_keys
-        if told is None:
+        reported = self.table.overlay_keys
+        if reported is None:
             return None
-        return EncryptionKeys(told.primary, {key.clock: key.secret for key in told.keys})
+        return EncryptionKeys(reported.primary, {key.clock: key.secret for key in reported.keys})
 
     def virtual_services(
         self, callers: Mapping[str, IPv4Address], callers6: Mapping[str, IPv6Address] | None = None
@@ -200,7 +200,7 @@ def _turned(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ..
 
 
 def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[_OnNetwork]:
-    told = {network.network_id: network for network in service.networks}
+    reported = {network.network_id: network for network in service.networks}
     tasks: dict[str, list[_Task]] = defaultdict(list)
     for endpoint in service.endpoints:
         for place in endpoint.networks:
@@ -209,8 +209,8 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             if own is not None:
                 tasks[place.network_id].append(_Task(endpoint, own, tuple(addresses)))
     targets = _targets(service, service.ports)
-    for network_id in dict.fromkeys((*told, *tasks)):
-        network = told.get(network_id, pb.ServiceNetwork())
+    for network_id in dict.fromkeys((*reported, *tasks)):
+        network = reported.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
         active = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_ACTIVE]
         draining = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_DRAINING]
@@ -250,7 +250,7 @@ def _targets(service: pb.ServiceEndpoints, own: Iterable[pb.PortConfig]) -> froz
 
 
 def _named(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
-    if service.service_id.startswith(networks.GUEST_PREFIX):
+    if service.service_id.startswith(networks.STANDALONE_PREFIX):
         return NamedTask((service.service_name,), task.addresses)
     # The container's name on its node.
     endpoint = task.endpoint

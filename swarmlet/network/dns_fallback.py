@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.desired_state import Reader
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream, node_nameservers
@@ -23,7 +23,7 @@ from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.sandbox import Sandbox
 from swarmlet.network.table import EndpointTable
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 """Between two checks whether this is still needed."""
 
 log = structlog.get_logger(__name__)
@@ -50,14 +50,14 @@ async def stand_in(
     await asyncio.gather(*map(_open, containers))
     answers()
     while containers and not is_relieved():
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
         gone = [container for container in containers if not is_sandbox(container.path)]
         containers = [container for container in containers if container not in gone]
         await asyncio.gather(*(container.close() for container in gone))
     await asyncio.gather(*(container.close() for container in containers))
 
 
-def _container(joined: Joined, responder: Responder, upstream: Upstream) -> Sandbox:
+def _container(joined: Endpoint, responder: Responder, upstream: Upstream) -> Sandbox:
     return Sandbox(
         Path(joined.sandbox),
         make_balancer=None,

@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import NotFound
-from swarmlet.network.attachments import Joined
+from swarmlet.network.attachments import Endpoint
 from swarmlet.network.ingress.routing_mesh import Attach
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
@@ -32,7 +32,11 @@ log = structlog.get_logger(__name__)
 
 
 async def plug_in_again(
-    attach: Attach, lost: Iterable[tuple[str, str]], joined: Iterable[Joined], *, host: Path = _OWN_NAMESPACE
+    attach: Attach,
+    lost: Iterable[tuple[str, str]],
+    joined: Iterable[Endpoint],
+    *,
+    host: Path = _OWN_NAMESPACE,
 ) -> int:
     """`lost`: as `Repairs.lost`. `host`: the namespace where `attach` leaves interfaces. Returns how many
     were restored.

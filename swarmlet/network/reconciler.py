@@ -13,9 +13,9 @@ from ipaddress import IPv4Address
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.network.attachments import Attachments, Joined
-from swarmlet.network.desired_state import Intended, Reader
-from swarmlet.network.diagnostics.report import Faults
+from swarmlet.network.attachments import Attachments, Endpoint
+from swarmlet.network.desired_state import DesiredState, Reader
+from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.dns.names import NameTable
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, ways_back
 from swarmlet.network.overlay.overlays import Overlays
@@ -69,7 +69,7 @@ class Reconciler:
         """Answers names from a predecessor's last table until there is a newer one."""
         self._sandboxes.answer((await asyncio.to_thread(self._read, table)).names)
 
-    async def sync(self, *, verify: bool, faults: Faults | None = None) -> None:
+    async def sync(self, *, verify: bool, faults: Drift | None = None) -> None:
         """Applies the newest table; with `verify`, also finds and repairs what other programs have changed.
 
         Tries everything before it raises the first failure. `faults` collects what differed.
@@ -82,22 +82,22 @@ class Reconciler:
             began = time.perf_counter()
             matched = self._taken_up is table
             self._taken_up = None
-            intended = self._sandboxes.intended
-            if intended is None or intended.table is not table:
-                intended = self._sandboxes.intended = await asyncio.to_thread(self._read, table)
-            specs = await self._overlay_specs(intended)
+            desired = self._sandboxes.intended
+            if desired is None or desired.table is not table:
+                desired = self._sandboxes.intended = await asyncio.to_thread(self._read, table)
+            specs = await self._overlay_specs(desired)
             # Containers that join a network that is removed now have to wait until it exists again.
             self.networks &= {spec.network_id for spec in specs}
             failures: list[SwarmletError | OSError] = []
             try:
                 if faults is not None and matched:
                     faults.overlays = await self._overlays.compare(specs)
-                await self._sync_overlays(specs, intended.encryption_keys(), verify=verify)
+                await self._sync_overlays(specs, desired.encryption_keys(), verify=verify)
             except (SwarmletError, OSError) as error:
                 failures.append(error)
             (ports,), containers = await asyncio.gather(
                 asyncio.gather(self._ports.sync(table, verify=verify), return_exceptions=True),
-                self._sync_containers(intended.names, {spec.network_id for spec in specs}, verify=verify),
+                self._sync_containers(desired.names, {spec.network_id for spec in specs}, verify=verify),
             )
             published = ports if isinstance(ports, BaseException) else {"published_port": ports}
             for callers, outcome in (*containers, ({}, published)):
@@ -110,7 +110,7 @@ class Reconciler:
                     if faults is not None:
                         faults.drift.append((callers, outcome))
             self.sync_seconds.observe(time.perf_counter() - began)
-            self._tell(str(failures[0]) if failures else "")
+            self._report(str(failures[0]) if failures else "")
             if failures:
                 raise failures[0]
             self._taken_up = table
@@ -124,10 +124,10 @@ class Reconciler:
                     await self._table_synced.wait()
         return is_so()
 
-    def is_known(self, joined: Joined) -> bool:
+    def is_known(self, joined: Endpoint) -> bool:
         """Whether the managers know of the container."""
-        intended = self._sandboxes.intended
-        return intended is not None and intended.has(joined.network_id, self._node_id, joined.ip)
+        desired = self._sandboxes.intended
+        return desired is not None and desired.has(joined.network_id, self._node_id, joined.ip)
 
     async def clear(self) -> None:
         """Takes everything out of the kernel."""
@@ -149,16 +149,16 @@ class Reconciler:
         self._table_synced.set()
         return containers
 
-    def _read(self, table: EndpointTable) -> Intended:
-        intended = self._reader.read(table)
-        return replace(intended, ways_back=ways_back(table)) if self._ports.uses_kernel else intended
+    def _read(self, table: EndpointTable) -> DesiredState:
+        desired = self._reader.read(table)
+        return replace(desired, ways_back=ways_back(table)) if self._ports.uses_kernel else desired
 
-    async def _overlay_specs(self, intended: Intended) -> list[OverlaySpec]:
+    async def _overlay_specs(self, desired: DesiredState) -> list[OverlaySpec]:
         attached = self._attachments.addresses()
-        place = own_place(intended.table, self._node_id)
+        place = own_place(desired.table, self._node_id)
         if place is not None:
             attached.setdefault(place.network_id, set()).add(place.address.ip)
-        specs = await asyncio.to_thread(intended.overlay_specs, self._node_id, attached)
+        specs = await asyncio.to_thread(desired.overlay_specs, self._node_id, attached)
         # If this kernel cannot encrypt, trying it would only hold up the other networks.
         return [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
 
@@ -170,7 +170,7 @@ class Reconciler:
         again = await plug_in_again(self._overlays.attach, repairs.lost, self._attachments.all())
         self.repaired.update({"interface": again} if again else {})
 
-    def _tell(self, error: str) -> None:
+    def _report(self, error: str) -> None:
         if error and error != self.error:
             log.error("cannot set up the cluster's networks in the kernel, trying again", error=error)
         elif self.error and not error:

@@ -29,12 +29,12 @@ from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
 
-APPEAR_SECONDS_MAX = 60.0
-_LOOK_SECONDS = 0.005
+APPEAR_TIMEOUT_SECONDS = 60.0
+_POLL_SECONDS = 0.005
 _BALANCER_RETRY_SECONDS = 0.05
 _BALANCER_TRIES = 40
 _QUIET_SECONDS = 0.1
-_DRAIN_LOOK_SECONDS = 0.03
+_DRAIN_POLL_SECONDS = 0.03
 # include/net/tcp_states.h, as /proc/net/tcp shows them
 _ESTABLISHED, _LISTENING = b"01", b"0A"
 
@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Wanted:
+class SandboxSpec:
     """What a container's namespace should have."""
 
     services: Sequence[VirtualService] = ()
@@ -131,8 +131,8 @@ class Sandbox:
             raise
         self._namespace = namespace
 
-    async def sync(self, wanted: Callable[[], Wanted], *, verify: bool) -> Mapping[str, int]:
-        """Calls `wanted` in another thread. Raises BalancerFailed when the kernel refuses.
+    async def sync(self, desired: Callable[[], SandboxSpec], *, verify: bool) -> Mapping[str, int]:
+        """Calls `desired` in another thread. Raises BalancerFailed when the kernel refuses.
 
         Returns how much other programs had changed, by kind: `service`, `return_path`, `names`,
         `isolation`.
@@ -140,15 +140,15 @@ class Sandbox:
         namespace, balancer = self._namespace, self._balancer
         if namespace is None or balancer is None:
             return {}
-        return await namespace.run(lambda: self._sync(balancer, wanted(), verify=verify))
+        return await namespace.run(lambda: self._sync(balancer, desired(), verify=verify))
 
-    async def begin(self, wanted: Callable[[], Wanted]) -> None:
+    async def begin(self, desired: Callable[[], SandboxSpec]) -> None:
         """The first sync. Tries repeatedly, since the balancer may need an interface that is not up yet."""
         self._beginnings += 1
         try:
             for attempt in range(_BALANCER_TRIES):
                 try:
-                    await self.sync(wanted, verify=False)
+                    await self.sync(desired, verify=False)
                     return
                 except BalancerFailed as error:
                     if attempt + 1 == _BALANCER_TRIES:
@@ -183,7 +183,7 @@ class Sandbox:
                 quiet_since = loop.time()
             elif loop.time() - quiet_since >= _QUIET_SECONDS:
                 return
-            await asyncio.sleep(_DRAIN_LOOK_SECONDS)
+            await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
     async def close(self) -> None:
         """Lets go of the namespace. Its kernel tables stay for as long as it exists."""
@@ -220,27 +220,27 @@ class Sandbox:
 
     async def _appear(self) -> None:
         try:
-            async with asyncio.timeout(APPEAR_SECONDS_MAX):
+            async with asyncio.timeout(APPEAR_TIMEOUT_SECONDS):
                 # The engine mounts it at a moment that no event announces.
                 while not is_sandbox(self.path):  # noqa: ASYNC110
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except TimeoutError:
             raise NotFound(f"the engine made no network namespace at {self.path}") from None
 
     # ---- in the namespace's thread
 
-    def _sync(self, balancer: Balancer, wanted: Wanted, *, verify: bool) -> Mapping[str, int]:
+    def _sync(self, balancer: Balancer, desired: SandboxSpec, *, verify: bool) -> Mapping[str, int]:
         if self._balancer is not balancer:
             # The sandbox was closed after this was requested.
             return {}
         # First: it needs no interface, and must not wait for what does.
-        isolation = self._isolate(wanted, verify=verify)
+        isolation = self._isolate(desired, verify=verify)
         on_ipv6 = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
         if on_ipv6:
             _ignore_advertisements(on_ipv6)
         names = int(verify and self._names.mend())
-        services = balancer.sync(wanted.services, verify=verify)
-        back = self._sync_return_paths(wanted, verify=verify)
+        services = balancer.sync(desired.services, verify=verify)
+        back = self._sync_return_paths(desired, verify=verify)
         return {"service": services, "return_path": back, "names": names, "isolation": isolation}
 
     def _called(self) -> Mapping[Address, Traffic]:
@@ -256,20 +256,20 @@ class Sandbox:
         self._balancer = self._return_paths = self._filter = None
         self._names.let_go()
 
-    def _isolate(self, wanted: Wanted, *, verify: bool) -> int:
-        if wanted.ingress_address is None:
+    def _isolate(self, desired: SandboxSpec, *, verify: bool) -> int:
+        if desired.ingress_address is None:
             return 0
         if self._filter is None:
             self._filter = ingress_filter()
-        return self._filter.write(wanted.ingress_address, wanted.target_ports, verify=verify)
+        return self._filter.write(desired.ingress_address, desired.target_ports, verify=verify)
 
-    def _sync_return_paths(self, wanted: Wanted, *, verify: bool) -> int:
-        if wanted.ingress_address is None or wanted.ways_back is None:
+    def _sync_return_paths(self, desired: SandboxSpec, *, verify: bool) -> int:
+        if desired.ingress_address is None or desired.ways_back is None:
             # Earlier return paths stay: clients from that time may still be connected.
             return 0
         if self._return_paths is None:
-            self._return_paths = ReturnPaths(wanted.ingress_address.ip)
-        return self._return_paths.sync(wanted.ways_back, verify=verify)
+            self._return_paths = ReturnPaths(desired.ingress_address.ip)
+        return self._return_paths.sync(desired.ways_back, verify=verify)
 
     def _clear(self) -> None:
         if self._balancer is not None:

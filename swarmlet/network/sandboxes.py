@@ -17,17 +17,17 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.network.attachments import Attachments, Joined
-from swarmlet.network.desired_state import Intended
+from swarmlet.network.attachments import Attachments, Endpoint
+from swarmlet.network.desired_state import DesiredState
 from swarmlet.network.dns.names import NameTable
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream, node_nameservers
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
-from swarmlet.network.sandbox import Sandbox, Wanted
+from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
 """A container's addresses, by network, and what `Sandbox.sync` returned or raised for it."""
@@ -48,25 +48,25 @@ class Sandboxes:
         node_id: str,
         make_balancer: Callable[[], Balancer],
         rng: random.Random,
-        guests_changed: Callable[[], None],
+        standalone_changed: Callable[[], None],
     ) -> None:
-        self.intended: Intended | None = None
+        self.intended: DesiredState | None = None
         """What the newest table means for this node. Service addresses follow with the next `sync`; names
         with `answer`, once the addresses work."""
         self._attachments = attachments
         self._node_id = node_id
         self._make_balancer = make_balancer
-        self._guests_changed = guests_changed
+        self._standalone_changed = standalone_changed
         self._responder = Responder(rng)
         self.dns_counts = self._responder.counts
         self._upstream = Upstream(rng=rng)
         self._nameservers: Sequence[Nameserver] = ()
         self._by_path: dict[str, Sandbox] = {}
-        self._joined: dict[tuple[str, str], Joined] = {}
+        self._joined: dict[tuple[str, str], Endpoint] = {}
         """By sandbox and network id."""
         self._traffic = VipTraffic()
         self._drain_until: dict[IPv4Address, float] = {}
-        self._background = Background()
+        self._background = TaskSet()
 
     def answer(self, names: NameTable) -> None:
         """Answers DNS queries from these names from now on."""
@@ -76,7 +76,7 @@ class Sandboxes:
         """Reads the node's own nameservers, which answer for names outside of the cluster."""
         self._nameservers = await asyncio.to_thread(node_nameservers)
 
-    def enter(self, joined: Joined) -> None:
+    def enter(self, joined: Endpoint) -> None:
         """Makes service addresses and names work in the container as soon as its namespace exists."""
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
@@ -93,9 +93,9 @@ class Sandboxes:
         self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
-            self._background.begin(sandbox.begin(partial(self._wanted_in, sandbox)))
+            self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
 
-    async def exit(self, joined: Joined) -> None:
+    async def exit(self, joined: Endpoint) -> None:
         """The container is not on that network any more."""
         self._joined.pop((joined.sandbox, joined.network_id), None)
         sandbox = self._by_path.get(joined.sandbox)
@@ -103,7 +103,7 @@ class Sandboxes:
             return
         sandbox.dismiss(joined.network_id)
         if sandbox.callers:
-            self._background.begin(sandbox.begin(partial(self._wanted_in, sandbox)))
+            self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
             return
         del self._by_path[joined.sandbox]
         if joined.is_guest:
@@ -174,37 +174,37 @@ class Sandboxes:
                 await asyncio.sleep(OPEN_AGAIN_SECONDS)
         if any(joined.is_guest and joined.sandbox == path for joined in self._attachments.all()):
             # By now the engine knows which container the namespace belongs to.
-            self._guests_changed()
-        present = self._by_path.get(path)
-        if present is None:
+            self._standalone_changed()
+        current = self._by_path.get(path)
+        if current is None:
             # The container has left the cluster's networks meanwhile, and may still be running.
             await sandbox.clear()
-        elif present is not sandbox:
+        elif current is not sandbox:
             await sandbox.close()
         elif self.intended is not None:
-            await sandbox.begin(partial(self._wanted_in, sandbox))
+            await sandbox.begin(partial(self._desired_in, sandbox))
 
     async def _sync_one(self, sandbox: Sandbox, *, verify: bool) -> Mapping[str, int]:
         try:
-            return await sandbox.sync(partial(self._wanted_in, sandbox), verify=verify)
+            return await sandbox.sync(partial(self._desired_in, sandbox), verify=verify)
         except (SwarmletError, OSError):
             if not sandbox.is_beginning:
                 raise
             # The task is still starting: the shutdown of other tasks must not wait for it.
             return {}
 
-    def _wanted_in(self, sandbox: Sandbox) -> Wanted:
-        intended = self.intended
-        if intended is None:
-            return Wanted()
+    def _desired_in(self, sandbox: Sandbox) -> SandboxSpec:
+        desired = self.intended
+        if desired is None:
+            return SandboxSpec()
         callers = dict(sandbox.callers)
-        callers.pop(intended.table.ingress_id, None)
-        services = intended.virtual_services(callers, sandbox.callers6)
-        joined = self._joined.get((str(sandbox.path), intended.table.ingress_id))
+        callers.pop(desired.table.ingress_id, None)
+        services = desired.virtual_services(callers, sandbox.callers6)
+        joined = self._joined.get((str(sandbox.path), desired.table.ingress_id))
         if joined is None:
-            return Wanted(services)
+            return SandboxSpec(services)
         own = IPv4Interface(joined.address)
-        return Wanted(services, own, intended.ways_back, intended.target_ports(own.ip, joined.service_id))
+        return SandboxSpec(services, own, desired.ways_back, desired.target_ports(own.ip, joined.service_id))
 
 
 class VipTraffic:
@@ -218,17 +218,17 @@ class VipTraffic:
         self._totals: dict[tuple[str, str], Traffic] = {}
 
     async def traffic(
-        self, sandboxes: Iterable[Sandbox], intended: Intended
+        self, sandboxes: Iterable[Sandbox], desired: DesiredState
     ) -> Mapping[tuple[str, str], Traffic]:
         """Totals by `AtAddress`, of existing services that had traffic."""
-        asked = [sandbox for sandbox in sandboxes if sandbox.is_open]
-        answers = await asyncio.gather(*map(_called, asked))
-        if not self._totals and not any(answers):
+        requested = [sandbox for sandbox in sandboxes if sandbox.is_open]
+        responses = await asyncio.gather(*map(_called, requested))
+        if not self._totals and not any(responses):
             # Always so with a balancer that has no counters.
             return {}
-        whose = await asyncio.to_thread(intended.virtual_ips)
-        for sandbox, answer in zip(asked, answers, strict=True):
-            for network_id, (address, traffic) in product(sandbox.callers, answer.items()):
+        whose = await asyncio.to_thread(desired.virtual_ips)
+        for sandbox, response in zip(requested, responses, strict=True):
+            for network_id, (address, traffic) in product(sandbox.callers, response.items()):
                 of = whose.get((network_id, address))
                 if of is not None:
                     self._totals[of] = self._totals.get(of, Traffic()).plus(traffic)

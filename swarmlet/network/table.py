@@ -80,6 +80,6 @@ class ServiceProxy(Protocol):
     def errors(self) -> Sequence[str]:
         """What does not work at the moment, as messages for users."""
 
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Checks whether the networks are as the managers want them. The agent adds the examination's id and
         the time."""

@@ -38,7 +38,7 @@ def containers_left_warning(node_id: str, reason: str) -> str:
     )
 
 
-def no_answer(managers: Sequence[str], seconds: float) -> str:
+def no_response(managers: Sequence[str], seconds: float) -> str:
     """The warning on a worker that has not reached the leader for `seconds`."""
     return (
         f"This node has not reached the leader of its swarm for {span(seconds)} "

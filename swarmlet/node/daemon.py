@@ -29,9 +29,8 @@ from swarmlet.ca import unlockkey
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
-from swarmlet.node import eventloop
-from swarmlet.node import manager_loader as managercode
+from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
+from swarmlet.node import eventloop, manager_loader
 from swarmlet.node.address_watch import save_if_moved, watch_address
 from swarmlet.node.advertise import (
     advertise_address,
@@ -55,15 +54,15 @@ from swarmlet.node.sockets.listeners import Listeners, refuse_waiting
 from swarmlet.node.sockets.systemd import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.state.directory import Membership, RuntimeChoice, StateDir
 from swarmlet.node.state.keys import Locked
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.stopping import StopSignals, depart
 from swarmlet.node.swarm import SwarmNode
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import join
 from swarmlet.transport.ttrpc.server import Server
-from swarmlet.util.task_set import Background, to_the_end
+from swarmlet.util.task_set import TaskSet, to_the_end
 
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
@@ -134,7 +133,7 @@ class Daemon:
         self.swarm: SwarmNode | None = None
         self._locked: Membership | None = None
         self._busy = asyncio.Lock()
-        self._changing = Background()
+        self._changing = TaskSet()
         """For operations that finish even if the user gives up: half done, the node might lack its agent."""
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Gets the error that keeps the node from continuing in its swarm."""
@@ -165,7 +164,7 @@ class Daemon:
                 note_failure(self._config, error)
                 raise
         else:
-            await asyncio.to_thread(memory_notes.remove_all, self._state.path)
+            await asyncio.to_thread(tmpfs_owner.remove_all, self._state.path)
         self._server = await serve_socket(
             self._config.socket,
             self,
@@ -202,7 +201,7 @@ class Daemon:
         await self._changing.cancel()
         if self.swarm is not None:
             await self.swarm.stop()
-        await asyncio.to_thread(memory_notes.tidy, self._state.path)
+        await asyncio.to_thread(tmpfs_owner.tidy, self._state.path)
         self._listeners.close()
         self._state.close()
 
@@ -211,14 +210,14 @@ class Daemon:
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
         """The control that answers on this node now: a manager's, or one that refuses."""
         if self.swarm is None:
-            return AbsentControl(NOT_IN_SWARM if self._locked is None else LOCKED)
+            return NotManagerControl(NOT_IN_SWARM if self._locked is None else LOCKED)
         if self.swarm.error:
-            return AbsentControl(self.swarm.error)
+            return NotManagerControl(self.swarm.error)
         if self.swarm.manager is not None:
             return self.swarm.manager.control.with_options(options)
         if self.swarm.identity.role == pb.NODE_ROLE_MANAGER:
-            return AbsentControl(MANAGER_NOT_READY)
-        return AbsentControl(f"{WORKER} {self.swarm.without_managers()}".rstrip())
+            return NotManagerControl(MANAGER_NOT_READY)
+        return NotManagerControl(f"{WORKER} {self.swarm.without_managers()}".rstrip())
 
     @property
     def engine_url(self) -> str:
@@ -245,15 +244,15 @@ class Daemon:
         if request.force_new_cluster:
             return await self._changing.see_through(self._make_alone(request))
         async with self._outside_a_swarm():
-            await managercode.load()
-            from swarmlet.node import swarm_init as founding
+            await manager_loader.load()
+            from swarmlet.node import swarm_init
 
             listen = requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
             choice = await decide(self._config)
-            root = founding.root_for(request, self._config, self._now())
+            root = swarm_init.root_for(request, self._config, self._now())
             identity = await asyncio.to_thread(
-                founding.first_manager,
+                swarm_init.first_manager,
                 root,
                 new_id(self._rng),
                 request.cert_expiry_ns,
@@ -264,13 +263,13 @@ class Daemon:
             lock = pb.ManagerLock()
             if request.auto_lock:
                 lock.unlock_key = unlockkey.generate(random.SystemRandom())
-            async with self._new_vault(choice, identity, lock) as vault:
-                founding.found_group(
-                    self._state, vault, pb.RaftMember(node_id=identity.node_id, address=address)
+            async with self._new_keystore(choice, identity, lock) as keystore:
+                swarm_init.found_group(
+                    self._state, keystore, pb.RaftMember(node_id=identity.node_id, address=address)
                 )
-                swarm = await self._enter(identity, membership, vault)
-                await founding.found_cluster(swarm, root, request, lock, self._config)
-                response = await founding.founded(swarm, pb.SwarmInitResponse)
+                swarm = await self._enter(identity, membership, keystore)
+                await swarm_init.found_cluster(swarm, root, request, lock, self._config)
+                response = await swarm_init.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
                 response.warnings.append(nobody_there(address))
             response.runtime_note = sentence(choice)
@@ -299,8 +298,8 @@ class Daemon:
             address = advertised or f"{response.observed_address}:{port}"
             managers = tuple(response.manager_addresses)
             membership = self._membership(identity, address, managers, request.advertise_addr, listen)
-            async with self._new_vault(choice, identity, response.manager_lock) as vault:
-                swarm = await self._enter(identity, membership, vault)
+            async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
+                swarm = await self._enter(identity, membership, keystore)
             # Saved by now: once the others count this manager's vote, they may need it for their majority,
             # so neither a crash nor a user who gives up may end its part.
             if swarm.manager is not None:
@@ -370,16 +369,15 @@ class Daemon:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._alone_at_work():
             swarm, manager = self._managing()
-            from swarmlet.node import quorum_warnings as quorumwarnings
-            from swarmlet.node import swarm_init as founding
-            from swarmlet.node.backup import recovery as disaster
+            from swarmlet.node import quorum_warnings, swarm_init
+            from swarmlet.node.backup import recovery
 
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, listen_address(before, self._config)
             address = self._advertise(advertise_addr, listen) if advertise_addr else before.advertise_addr
             # Before the other managers lose their votes.
-            founding.check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
-            warnings = quorumwarnings.lone_manager_warnings(manager.raft)
+            swarm_init.check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
+            warnings = quorum_warnings.lone_manager_warnings(manager.raft)
             # Saved first: after a crash, the old log with a new address only means a manager that has moved.
             # The others' addresses would only delay this node's agent on its way to its leader.
             membership = replace(before, advertise_addr=address, managers=(address,))
@@ -391,9 +389,9 @@ class Daemon:
                 # Awaited even if cancelled: nothing else may open the log while the thread works on it.
                 await to_the_end(
                     asyncio.to_thread(
-                        disaster.make_group_of_one,
+                        recovery.make_group_of_one,
                         self._state.raft,
-                        swarm.vault.keys.ring,
+                        swarm.keystore.keys.ring,
                         node_id=before.node_id,
                         address=address,
                         hostname=self._config.hostname,
@@ -403,14 +401,14 @@ class Daemon:
                 )
             except BaseException:
                 self._state.save_membership(before)
-                await self._enter(swarm.identity, before, swarm.vault)
+                await self._enter(swarm.identity, before, swarm.keystore)
                 raise
             log.warning("this manager continues as the only manager", was_with=[*before.managers])
-            alone = await self._enter(swarm.identity, membership, swarm.vault)
-            response = await founding.founded(alone, pb.SwarmInitResponse)
+            alone = await self._enter(swarm.identity, membership, swarm.keystore)
+            response = await swarm_init.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
             await alone.renew_expired()
-            await founding.apply_settings(request, self.control(), before.node_id)
+            await swarm_init.apply_settings(request, self.control(), before.node_id)
             return response
 
     def _managing(self) -> tuple[SwarmNode, Manager]:
@@ -431,28 +429,30 @@ class Daemon:
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
-            await managercode.load()
-            from swarmlet.node import swarm_init as founding
-            from swarmlet.node.backup import recovery as disaster
+            await manager_loader.load()
+            from swarmlet.node import swarm_init
+            from swarmlet.node.backup import recovery
 
-            first, state = await disaster.received(requests)
+            first, state = await recovery.received(requests)
             listen = self._config.listen_addr
             address = self._advertise(first.advertise_addr, listen)
             choice = await decide(self._config)
             now, rng = self._now(), random.SystemRandom()
-            store = await asyncio.to_thread(disaster.restored_store, first.header, state, now=now, rng=rng)
+            store = await asyncio.to_thread(recovery.restored_store, first.header, state, now=now, rng=rng)
             cluster = store.view.cluster()
             assert cluster is not None
             root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
             expiry_ns = cluster.spec.ca_config.node_cert_expiry_ns
-            identity = await asyncio.to_thread(founding.first_manager, root, cluster.id, expiry_ns, now, rng)
+            identity = await asyncio.to_thread(
+                swarm_init.first_manager, root, cluster.id, expiry_ns, now, rng
+            )
             membership = self._membership(identity, address, (address,), first.advertise_addr, listen)
             lock = pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)
-            async with self._new_vault(choice, identity, lock) as vault:
+            async with self._new_keystore(choice, identity, lock) as keystore:
                 await asyncio.to_thread(
-                    disaster.found_from_backup,
+                    recovery.found_from_backup,
                     self._state.raft,
-                    vault.keys.ring,
+                    keystore.keys.ring,
                     first.header,
                     store,
                     node_id=identity.node_id,
@@ -461,8 +461,8 @@ class Daemon:
                     now=self._now,
                     rng=rng,
                 )
-                swarm = await self._enter(identity, membership, vault)
-                return await founding.founded(swarm, pb.RestoreResponse)
+                swarm = await self._enter(identity, membership, keystore)
+                return await swarm_init.founded(swarm, pb.RestoreResponse)
 
     # ---- into a swarm and out of it
 
@@ -490,14 +490,16 @@ class Daemon:
 
     async def _take_up(self, membership: Membership, unlock_key: bytes = b"") -> None:
         """Starts the node in its swarm. Raises Locked, InvalidUnlockKey, or what else prevents the start."""
-        vault, identity = await asyncio.to_thread(Vault.open, self._state, membership.node_id, unlock_key)
+        keystore, identity = await asyncio.to_thread(
+            KeyStore.open, self._state, membership.node_id, unlock_key
+        )
         if identity.role == pb.NODE_ROLE_MANAGER:
-            await managercode.load()
+            await manager_loader.load()
             from swarmlet.node.backup.repair import check_has_log
 
             check_has_log(self._state, membership)
         membership = save_if_moved(self._state, membership, at_its_address(membership, self._config))
-        await self._enter(identity, membership, vault)
+        await self._enter(identity, membership, keystore)
 
     async def _move(self, swarm: SwarmNode, address: str) -> None:
         """Starts the node again at a new address, as a new daemon would; its tasks keep running."""
@@ -505,24 +507,24 @@ class Daemon:
             if self.swarm is swarm:
                 await self._pause()
                 moved = save_if_moved(self._state, swarm.membership, moved_to(swarm.membership, address))
-                await self._enter(swarm.identity, moved, swarm.vault)
+                await self._enter(swarm.identity, moved, swarm.keystore)
 
     @contextlib.asynccontextmanager
-    async def _new_vault(
+    async def _new_keystore(
         self, choice: RuntimeChoice, identity: Identity, lock: pb.ManagerLock
-    ) -> AsyncGenerator[Vault, None]:
+    ) -> AsyncGenerator[KeyStore, None]:
         """For a block in which the node enters a new swarm. If the block fails, the node is in none."""
         self._state.forget_swarm()
         self._state.save_runtime(choice)
-        vault = await asyncio.to_thread(Vault.create, self._state, identity, lock)
+        keystore = await asyncio.to_thread(KeyStore.create, self._state, identity, lock)
         try:
-            yield vault
+            yield keystore
         except BaseException:
             await self._abandon()
             raise
         assert self.swarm is not None
         # From now on, a restarted daemon is in the swarm. Identity and addresses may have changed by now.
-        vault.save(self.swarm.identity)
+        keystore.save(self.swarm.identity)
         self._state.save_membership(self.swarm.membership)
 
     async def _make_runtime(self, membership: Membership) -> Runtime:
@@ -530,7 +532,7 @@ class Daemon:
         choice = await asyncio.to_thread(recall, self._config, self._state)
         log.info("runtime chosen for this node's tasks", runtime=choice.runtime, reason=choice.reason)
         self._runtime_name = choice.runtime
-        await asyncio.to_thread(memory_notes.keep_only, membership.node_id, self._state.path)
+        await asyncio.to_thread(tmpfs_owner.keep_only, membership.node_id, self._state.path)
 
         def made(choice: RuntimeChoice) -> Runtime:
             return make_runtime(
@@ -548,13 +550,13 @@ class Daemon:
                 log.warning("tasks from before the change of runtime may still run", error=str(error))
         return made(choice)
 
-    async def _enter(self, identity: Identity, membership: Membership, vault: Vault) -> SwarmNode:
+    async def _enter(self, identity: Identity, membership: Membership, keystore: KeyStore) -> SwarmNode:
         runtime = await self._make_runtime(membership)
         swarm = SwarmNode(
             config=self._config,
             state=self._state,
             identity=identity,
-            vault=vault,
+            vault=keystore,
             membership=membership,
             runtime=runtime,
             now=self._now,

@@ -1,8 +1,8 @@
 """A small process that outlives the daemon and then answers the containers' DNS queries in its place.
 
-Traffic between containers is the kernel's and needs no daemon, but DNS does. The deputy reads what
+Traffic between containers is the kernel's and needs no daemon, but DNS does. The DNS fallback reads what
 the daemon has saved: which containers are on which network, and the endpoint table. The next daemon
-redirects DNS to itself again and starts a deputy of its own, upon which this one exits.
+redirects DNS to itself again and starts a DNS fallback of its own, upon which this one exits.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-# `main` imports all else only once this deputy is needed: most never are.
+# `main` imports all else only once this DNS fallback is needed: most never are.
 
-TAKE_OVER_SECONDS_MAX = 10.0
+TAKE_OVER_TIMEOUT_SECONDS = 10.0
 
 
-class Deputy:
+class DnsFallback:
     """The daemon's side."""
 
     def __init__(self, attachments: Path, endpoints: Path) -> None:
@@ -28,12 +28,12 @@ class Deputy:
         self._process: subprocess.Popen[bytes] | None = None
 
     def keep(self) -> None:
-        """Makes sure that a deputy is running.
+        """Makes sure that a DNS fallback is running.
 
-        Call it only once DNS is redirected to this daemon: the predecessor's deputy exits then.
+        Call it only once DNS is redirected to this daemon: the predecessor's DNS fallback exits then.
         """
         if self._process is None or self._process.poll() is not None:
-            # Not the daemon's standard error: whoever reads that would wait for the deputy's end too.
+            # Not the daemon's standard error: whoever reads that would wait for the DNS fallback's end too.
             with self._log.open("wb") as log:
                 self._process = subprocess.Popen(
                     [sys.executable, "-P", "-m", __name__, *self._files],
@@ -44,19 +44,19 @@ class Deputy:
                 )
 
     def take_over(self) -> None:
-        """Hands DNS to the deputy, as happens when this process ends.
+        """Hands DNS to the DNS fallback, as happens when this process ends.
 
-        Waits until it answers, but no longer than TAKE_OVER_SECONDS_MAX. Raises OSError when no deputy
-        is running and none can be started.
+        Waits until it answers, but no longer than TAKE_OVER_TIMEOUT_SECONDS. Raises OSError when no DNS
+        fallback is running and none can be started.
         """
         self.keep()
         process, self._process = self._process, None
         if process is not None and process.stdin is not None and process.stdout is not None:
             process.stdin.close()
-            # The deputy writes nothing to its standard output, and closes it once it answers.
-            answer = select.poll()
-            answer.register(process.stdout, select.POLLIN)
-            answer.poll(TAKE_OVER_SECONDS_MAX * 1000)
+            # The DNS fallback writes nothing to its standard output, and closes it once it answers.
+            response = select.poll()
+            response.register(process.stdout, select.POLLIN)
+            response.poll(TAKE_OVER_TIMEOUT_SECONDS * 1000)
             process.stdout.close()
             # It is meant to outlive us.
             process.returncode = 0

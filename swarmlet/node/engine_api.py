@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.engineapi.tls_listener import SecuredDoor, server_context
+from swarmlet.engineapi.tls_listener import TlsListener, server_context
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.sockets.listeners import Listeners
 from swarmlet.transport.addresses import split_address
@@ -45,7 +45,7 @@ async def serve_docker_clients(
     api.start()
     serving.push_async_callback(api.stop)
     if context is not None:
-        secured = SecuredDoor(context, api.connect)
+        secured = TlsListener(context, api.connect)
         serving.push_async_callback(secured.stop)
         await secured.start(*split_address(config.docker_tls_addr, DOCKER_TLS_PORT))
         log.info("Docker's clients with certificates are served", address=config.docker_tls_addr)

@@ -19,7 +19,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.control.grpc import ControlSource, add_control_to_server, telling_errors
+from swarmlet.control.grpc import ControlSource, add_control_to_server, reporting_errors
 from swarmlet.node.exit_reason import reason_of
 from swarmlet.node.sockets.local import open_socket
 from swarmlet.transport.ttrpc.server import Server
@@ -53,7 +53,7 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         return node.info()
 
     async def backup(_request: pb.BackupRequest, context: _Context) -> AsyncIterator[pb.BackupResponse]:
-        async with telling_errors(context), aclosing(node.backup()) as responses:
+        async with reporting_errors(context), aclosing(node.backup()) as responses:
             async for response in responses:
                 yield response
 
@@ -65,14 +65,16 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         "OpenDashboard": node.open_dashboard,
         "Restore": node.restore,
     }
-    unary = {rpc: functools.partial(_answer, node, answer) for rpc, answer in answers.items()}
+    unary = {rpc: functools.partial(_respond, node, response) for rpc, response in answers.items()}
     return cast(control_pb2_grpc.LocalSwarmServicer, SimpleNamespace(Info=info, Backup=backup, **unary))
 
 
-async def _answer(node: LocalNode, answer: Callable[[Q], Awaitable[R]], request: Q, context: _Context) -> R:
-    async with telling_errors(context):
+async def _respond(
+    node: LocalNode, response: Callable[[Q], Awaitable[R]], request: Q, context: _Context
+) -> R:
+    async with reporting_errors(context):
         try:
-            return await answer(request)
+            return await response(request)
         except OSError as error:
             log.exception("a call on the local socket failed")
             raise SwarmletError(reason_of(node.state_dir, error)) from error

@@ -32,9 +32,9 @@ from swarmlet.ca.rotation import trusted_roots_pem
 from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.control.control import Control
 from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
-from swarmlet.control.grpc import add_control_to_server, call, telling_errors
+from swarmlet.control.grpc import add_control_to_server, call, reporting_errors
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
-from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
@@ -49,11 +49,11 @@ from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.membership import ManagerKeeper, MembershipServicer
-from swarmlet.node.security.autolock import KeyKeeper
-from swarmlet.node.security.peer_roles import PeerGuard, Standing
+from swarmlet.node.membership import MembershipReconciler, MembershipServicer
+from swarmlet.node.security.autolock import KeyReconciler
+from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.node.state.directory import StateDir
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode
 from swarmlet.raft.state import RaftSettings
@@ -71,7 +71,7 @@ from swarmlet.transport.bootstrap import (
 )
 from swarmlet.transport.dialer import Dialer, admit, admit_agent
 from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, channel, server_credentials
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 FORWARD_SECONDS = 10.0
 JOIN_LEADER_SECONDS = 7.0
@@ -89,14 +89,14 @@ class Manager:
         *,
         config: DaemonConfig,
         state: StateDir,
-        vault: Vault,
+        vault: KeyStore,
         just_locked: Callable[[], None],
         identity: Callable[[], Identity],
         advertise_addr: str,
         now: Callable[[], datetime],
         rng: random.Random,
     ) -> None:
-        """`just_locked`: see KeyKeeper.
+        """`just_locked`: see KeyReconciler.
 
         Raises JournalCorrupt, SnapshotCorrupt, SealBroken or OSError for a state that cannot be used.
         """
@@ -118,7 +118,7 @@ class Manager:
             address=advertise_addr,
         )
         self._transport.attach(self.raft)
-        self._standing = Standing(self.store, self.raft)
+        self._standing = PeerRoles(self.store, self.raft)
         self._guard = PeerGuard(self.raft, self._standing)
         self._streams = PeerStreams(self._guard.on_message)
         self.store.attach(self.raft)
@@ -137,12 +137,12 @@ class Manager:
         self._agents = AgentStreams(self._relay, leader_address=self.raft.other_leader_address)
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=now, rng=rng)
         self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=now, rng=rng)
-        self._calls = AgentCalls(self.dispatcher.sessions, rng=rng)
+        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng)
         self._control = Control(
             self.store,
             now=now,
             rng=rng,
-            agreement=self.raft,
+            consensus=self.raft,
             log_source=self._broker,
             report_source=self._reports,
             agents=self._calls,
@@ -150,20 +150,20 @@ class Manager:
         )
         self._to_leader: tuple[tuple[str, str, Identity], grpc.aio.Channel] | None = None
         self.control = ForwardingControl(
-            self._control, agreement=self.raft, connect=self._leader_control, rng=rng
+            self._control, consensus=self.raft, connect=self._leader_control, rng=rng
         )
         self._certificates = CertificateAuthority(
-            self.store, now=now, agreement=self.raft, managers=self.manager_addresses
+            self.store, now=now, consensus=self.raft, managers=self.manager_addresses
         )
         self._now = now
-        self._keeper = ManagerKeeper(self.store, self.raft)
+        self._keeper = MembershipReconciler(self.store, self.raft)
         self._interceptor = RoleInterceptor(
             cluster_id=identity().cluster_id,
             is_removed=self._standing.is_removed,
             is_demoted=self._standing.is_demoted,
         )
-        self._keys = KeyKeeper(
-            vault=vault, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
+        self._keys = KeyReconciler(
+            keystore=vault, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
         )
         self._ports = AsyncExitStack()
         self.warnings: list[str] = []
@@ -172,7 +172,7 @@ class Manager:
         """Empty unless this manager leads."""
         self._dismissed = asyncio.Event()
         self._tasks: list[asyncio.Task[Any]] = []
-        self._closing = Background()
+        self._closing = TaskSet()
 
     # ---- life
 
@@ -332,12 +332,12 @@ class Manager:
 
     def _leader_channel(self, leader: pb.RaftMember) -> grpc.aio.Channel:
         """One channel, made again for another leader and after a renewal of the certificate."""
-        wanted = (leader.node_id, leader.address, self._identity())
-        if self._to_leader is None or self._to_leader[0] != wanted:
+        desired = (leader.node_id, leader.address, self._identity())
+        if self._to_leader is None or self._to_leader[0] != desired:
             if self._to_leader is not None:
                 # Calls in progress get time to finish.
                 self._closing.begin(self._to_leader[1].close(FORWARD_SECONDS))
-            self._to_leader = (wanted, channel(leader.address, self._identity(), target=leader.node_id))
+            self._to_leader = (desired, channel(leader.address, self._identity(), target=leader.node_id))
         return self._to_leader[1]
 
     def _leader_control(self, leader: pb.RaftMember) -> control_pb2_grpc.ControlAsyncStub:
@@ -440,11 +440,11 @@ class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
     async def Issue(  # noqa: N802 - the service's name
         self, request: pb.IssueCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> pb.IssueCertificateResponse:
-        async with telling_errors(context):
+        async with reporting_errors(context):
             return await self._authority.issue(request, request.advertise_address)
 
     async def Renew(  # noqa: N802 - the service's name
         self, request: pb.RenewCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> pb.RenewCertificateResponse:
-        async with telling_errors(context):
+        async with reporting_errors(context):
             return await self._authority.renew(peer_of(context), request.csr_pem)

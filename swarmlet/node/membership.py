@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable, from_code
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
-from swarmlet.control.grpc import ANSWER_TRAILER, telling_errors
+from swarmlet.control.grpc import RESPONSE_TRAILER, reporting_errors
 from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
@@ -21,9 +21,9 @@ from swarmlet.store.watch import WatchOverflow
 from swarmlet.transport.authorization import Peer, peer_of
 
 REDIRECTS_MAX = 5
-JOIN_SECONDS_MAX = 55.0
+JOIN_TIMEOUT_SECONDS = 55.0
 """More than the leader allows a new manager to catch up, less than the command waits."""
-LEAVE_SECONDS_MAX = 5.0
+LEAVE_TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = 0.1
 REACHABILITY_SECONDS = 0.5
 """How often the leader checks which managers answer: silence causes no event."""
@@ -56,7 +56,7 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         peer = peer_of(context)
         if peer.node_id != request.member.node_id:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "a manager can only add itself")
-        async with telling_errors(context):
+        async with reporting_errors(context):
             await self._check_role(peer)
             await self._raft.add_member(request.member)
         return pb.JoinMemberResponse(members=self._raft.members)
@@ -67,7 +67,7 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         context: grpc.aio.ServicerContext[pb.RemoveMemberRequest, pb.RemoveMemberResponse],
     ) -> pb.RemoveMemberResponse:
         peer = peer_of(context)
-        async with telling_errors(context):
+        async with reporting_errors(context):
             if peer.node_id != request.node_id:
                 # A manager that was demoted meanwhile may still leave.
                 await self._check_role(peer)
@@ -91,7 +91,7 @@ async def join_group(addresses: Sequence[str], member: pb.RaftMember, channels: 
     """
 
     async def join(stub: raft_pb2_grpc.RaftMembershipAsyncStub) -> None:
-        await stub.Join(pb.JoinMemberRequest(member=member), timeout=JOIN_SECONDS_MAX)
+        await stub.Join(pb.JoinMemberRequest(member=member), timeout=JOIN_TIMEOUT_SECONDS)
 
     await _at_leader(addresses, channels, join)
 
@@ -100,14 +100,14 @@ async def leave_group(addresses: Sequence[str], raft: RaftNode, channels: Channe
     """Removes this manager from the group, through any of the others; first hands over leadership.
 
     Raises FailedPrecondition when the others would have no majority without this one, Unavailable
-    when they have had no leader for LEAVE_SECONDS_MAX.
+    when they have had no leader for LEAVE_TIMEOUT_SECONDS.
     """
 
     async def remove(stub: raft_pb2_grpc.RaftMembershipAsyncStub) -> None:
-        await stub.Remove(pb.RemoveMemberRequest(node_id=raft.node_id), timeout=LEAVE_SECONDS_MAX)
+        await stub.Remove(pb.RemoveMemberRequest(node_id=raft.node_id), timeout=LEAVE_TIMEOUT_SECONDS)
 
     try:
-        async with asyncio.timeout(LEAVE_SECONDS_MAX):
+        async with asyncio.timeout(LEAVE_TIMEOUT_SECONDS):
             while raft.node_id in {m.node_id for m in raft.members} and not raft.core.was_removed:
                 others = frozenset(m.node_id for m in raft.members) - {raft.node_id}
                 try:
@@ -142,7 +142,7 @@ async def hand_over(raft: RaftNode, candidates: Set[str]) -> bool:
     return False
 
 
-class ManagerKeeper:
+class MembershipReconciler:
     """Runs while this manager leads.
 
     Writes each manager's status (leader, reachable, address) into its node object, and removes
@@ -180,14 +180,14 @@ class ManagerKeeper:
             (node_id, node) for node_id in addresses if (node := view.nodes.get(node_id)) is not None
         )
         for node in known.values():
-            wanted = self._status_of(node.id, addresses, answering)
+            desired = self._status_of(node.id, addresses, answering)
             current = node.manager_status if node.HasField("manager_status") else None
-            if wanted == current:
+            if desired == current:
                 continue
             with transaction.edit(node) as changed:
                 changed.ClearField("manager_status")
-                if wanted is not None:
-                    changed.manager_status.CopyFrom(wanted)
+                if desired is not None:
+                    changed.manager_status.CopyFrom(desired)
 
     def _status_of(
         self, node_id: str, addresses: dict[str, str], answering: frozenset[str]
@@ -209,7 +209,7 @@ class ManagerKeeper:
             try:
                 await self._raft.remove_member(node_id)
             except FailedPrecondition as error:
-                self._say_held(node_id, error.message)
+                self._report_held(node_id, error.message)
             else:
                 self._held.discard(node_id)
                 log.info("removed a demoted manager from the group", node_id=node_id)
@@ -222,7 +222,7 @@ class ManagerKeeper:
         node = self._store.view.nodes.get(node_id)
         return node is not None and node.spec.role != pb.NODE_ROLE_MANAGER
 
-    def _say_held(self, node_id: str, reason: str) -> None:
+    def _report_held(self, node_id: str, reason: str) -> None:
         """Logs it once: the removal is tried again until enough managers answer."""
         if node_id not in self._held:
             self._held.add(node_id)
@@ -246,7 +246,7 @@ async def _at_leader(
             except grpc.aio.AioRpcError as error:
                 trailers: dict[str, Any] = dict(cast(Any, error.trailing_metadata() or ()))
                 last = from_code(error.code(), error.details() or "")
-                if ANSWER_TRAILER in trailers:
+                if RESPONSE_TRAILER in trailers:
                     # The leader itself has answered: another way to it would not change the answer.
                     raise (
                         RefusedByLeader(last.message) if isinstance(last, FailedPrecondition) else last

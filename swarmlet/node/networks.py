@@ -28,23 +28,23 @@ from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.dns_fallback import Deputy
+from swarmlet.node.dns_fallback import DnsFallback
 from swarmlet.node.openfiles import allow_open_files
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address
 from swarmlet.util.histogram import Histogram
-from swarmlet.util.task_set import Background, cancel
+from swarmlet.util.task_set import TaskSet, cancel
 
 if TYPE_CHECKING:
-    from swarmlet.network.dataplane import KernelPlane
-    from swarmlet.runtime.docker.standalone_containers import GuestNetworks
+    from swarmlet.network.dataplane import KernelDataplane
+    from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 
-DEPUTY_SECONDS = 10.0
-"""The pause between checks that a deputy runs.
+DNS_FALLBACK_SECONDS = 10.0
+"""The pause between checks that a DNS fallback runs.
 
-By the first check, the plane has undone what the predecessor's deputy may have redirected to itself while
-this daemon started.
+By the first check, the plane has undone what the predecessor's DNS fallback may have redirected to itself
+while this daemon started.
 """
 
 _ENDPOINTS = "endpoints"
@@ -83,7 +83,7 @@ def network_of(
     state: StateDir,
     runtime: Runtime,
     *,
-    guests_changed: Callable[[], None] = lambda: None,
+    standalone_changed: Callable[[], None] = lambda: None,
 ) -> NodeNetwork:
     """The network of a node in its swarm, with the files that it has in the state directory."""
     attachments = state.worker / "attachments.json"
@@ -94,9 +94,9 @@ def network_of(
         node_address=split_address(membership.advertise_addr)[0],
         state=attachments,
         remembered=remembered_tables(state).load,
-        deputy=Deputy(attachments, state.worker / _ENDPOINTS),
-        guests_changed=guests_changed,
-        wanted_balancer=config.balancer,
+        dns_fallback=DnsFallback(attachments, state.worker / _ENDPOINTS),
+        standalone_changed=standalone_changed,
+        desired_balancer=config.balancer,
     )
 
 
@@ -131,13 +131,13 @@ class NodeNetwork:
     node_address: str
     """As for `TaskPorts`; also the address for VXLAN."""
     state: Path
-    """A file of its own, which `deputy` reads."""
+    """A file of its own, which `dns_fallback` reads."""
     remembered: Callable[[], EndpointTable | None]
     """Blocking. The last endpoint table that an earlier daemon received since the host was booted."""
-    deputy: Deputy
-    guests_changed: Callable[[], None]
+    dns_fallback: DnsFallback
+    standalone_changed: Callable[[], None]
     """Called, once started, when `guests` or the engine's own description may have changed."""
-    wanted_balancer: str = "auto"
+    desired_balancer: str = "auto"
     without_overlays: str = field(init=False, default="")
     """Why tasks cannot be on overlay networks here; empty when they can."""
     without_encryption: str = field(init=False, default="")
@@ -146,15 +146,15 @@ class NodeNetwork:
     """How services are balanced if tasks can be on overlay networks."""
     known: Mapping[str, pb.Network] = field(init=False, default_factory=dict)
     """The networks of the newest table, by id."""
-    _guest_networks: GuestNetworks | None = field(init=False, default=None)
-    _plane: KernelPlane | None = field(init=False, default=None)
-    _taking_up: Background = field(init=False, default_factory=Background)
-    _keeping_deputy: asyncio.Task[None] | None = field(init=False, default=None)
+    _standalone_networks: StandaloneNetworks | None = field(init=False, default=None)
+    _plane: KernelDataplane | None = field(init=False, default=None)
+    _taking_up: TaskSet = field(init=False, default_factory=TaskSet)
+    _keeping_dns_fallback: asyncio.Task[None] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self._ports = PortProxy(self.listen_address)
         self._task_ports = TaskPorts(self.listen_address, self.node_address)
-        self._chosen: PortProxy | KernelPlane = self._ports
+        self._chosen: PortProxy | KernelDataplane = self._ports
 
     async def start(self) -> None:
         """Takes over a predecessor's networks in the kernel as far as possible; ignores the rest."""
@@ -164,9 +164,9 @@ class NodeNetwork:
             from swarmlet.runtime.docker.runtime import DockerRuntime
 
             assert isinstance(self.runtime, DockerRuntime)
-            self._guest_networks = self.runtime.guests
-            self.runtime.engine_changed = self.guests_changed
-            self.runtime.follow_volumes(self.guests_changed)
+            self._standalone_networks = self.runtime.guests
+            self.runtime.engine_changed = self.standalone_changed
+            self.runtime.follow_volumes(self.standalone_changed)
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
                 self.runtime.overlay_key_use = self._plane.key_use
@@ -175,7 +175,7 @@ class NodeNetwork:
             log.info("no overlay networks on this node", reason=self.without_overlays)
         else:
             log.info("overlay networks are ready", balancer=self.balancer)
-            self._keeping_deputy = asyncio.create_task(self._keep_deputy())
+            self._keeping_dns_fallback = asyncio.create_task(self._keep_dns_fallback())
             if self.without_encryption:
                 log.info("no encrypted overlay networks on this node", reason=self.without_encryption)
 
@@ -189,16 +189,16 @@ class NodeNetwork:
 
     async def _take_up(self, table: EndpointTable) -> None:
         self.known = table.networks
-        if self._guest_networks is not None:
+        if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
-            self._guest_networks.offer(table.networks)
+            self._standalone_networks.offer(table.networks)
         await self._chosen.apply(table)
 
     async def guests(self) -> Sequence[pb.Guest]:
         """The containers on the cluster's networks here that do not belong to a task."""
-        if self._plane is None or self._guest_networks is None:
+        if self._plane is None or self._standalone_networks is None:
             return []
-        return await self._guest_networks.named(self._plane.guests())
+        return await self._standalone_networks.named(self._plane.guests())
 
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
@@ -211,8 +211,8 @@ class NodeNetwork:
     def errors(self) -> Sequence[str]:
         return self._chosen.errors()
 
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        report = await self._chosen.examine(examination)
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        report = await self._chosen.diagnose(examination)
         report.without_overlays = self.without_overlays
         report.balancer = self.balancer
         return report
@@ -221,7 +221,7 @@ class NodeNetwork:
         """Repairs in the kernel since the daemon's start, by kind: each undid another program's change."""
         return {} if self._plane is None else dict(self._plane.repaired)
 
-    def figures(self) -> tuple[Counts, Histogram]:
+    def metrics(self) -> tuple[Counts, Histogram]:
         """Counts of DNS queries, and how long updates of the kernel took; empty without overlays."""
         if self._plane is None:
             return Counts(), Histogram()
@@ -239,35 +239,35 @@ class NodeNetwork:
         await self._taking_up.cancel()
         if self._plane is None:
             return
-        if self._guest_networks is not None:
-            await self._guest_networks.withdraw()
+        if self._standalone_networks is not None:
+            await self._standalone_networks.withdraw()
         try:
             await self._plane.clear()
         except (SwarmletError, OSError) as error:
             log.warning("could not remove all of the swarm's networks from the kernel", error=str(error))
 
     async def close(self) -> None:
-        await cancel(*self._taking_up.tasks, self._keeping_deputy)
+        await cancel(*self._taking_up.tasks, self._keeping_dns_fallback)
         if self._plane is not None:
             await self._plane.rest()
             try:
-                await asyncio.to_thread(self.deputy.take_over)
+                await asyncio.to_thread(self.dns_fallback.take_over)
             except OSError as error:
                 log.warning("DNS for containers stops with this daemon", error=str(error))
         await self._chosen.close()
         self._task_ports.close()
 
     def _engine_called(self) -> None:
-        """The engine has told the driver of a guest, or has removed a network."""
-        self.guests_changed()
-        if self._guest_networks is not None:
-            self._guest_networks.check_soon()
+        """The engine has told the driver of a standalone container, or has removed a network."""
+        self.standalone_changed()
+        if self._standalone_networks is not None:
+            self._standalone_networks.check_soon()
 
-    async def _keep_deputy(self) -> None:
+    async def _keep_dns_fallback(self) -> None:
         while True:
-            await asyncio.sleep(DEPUTY_SECONDS)
+            await asyncio.sleep(DNS_FALLBACK_SECONDS)
             try:
-                await asyncio.to_thread(self.deputy.keep)
+                await asyncio.to_thread(self.dns_fallback.keep)
             except OSError as error:
                 log.warning("DNS for containers will stop with this daemon", error=str(error))
 
@@ -290,9 +290,9 @@ class NodeNetwork:
         try:
             choice = await asyncio.to_thread(importlib.import_module, "swarmlet.network.balancer.factory")
             name, make_balancer, balances_ipv6 = await asyncio.to_thread(
-                choice.choose_balancer, self.wanted_balancer
+                choice.choose_balancer, self.desired_balancer
             )
-            plane: KernelPlane = kernel.KernelPlane(
+            plane: KernelDataplane = kernel.KernelDataplane(
                 node_id=self.node_id,
                 address=address,
                 state=self.state,
@@ -300,11 +300,11 @@ class NodeNetwork:
                 ports=self._ports,
                 rng=random.SystemRandom(),
                 without_encryption=self.without_encryption,
-                guests_changed=self._engine_called,
+                standalone_changed=self._engine_called,
                 balances_ipv6=balances_ipv6,
             )
             remembered = await asyncio.to_thread(self.remembered)
-            await plane.start(remembered, balancer=self.wanted_balancer)
+            await plane.start(remembered, balancer=self.desired_balancer)
         except (SwarmletError, OSError) as error:
             return str(error)
         await kernel.remove_former_nodes(self.node_id)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from swarmlet.raft.consensus import Agreement
+from swarmlet.raft.consensus import Consensus
 from swarmlet.raft.membership import meaning_of_a_loss
 
 
-def lone_manager_warnings(raft: Agreement) -> list[str]:
+def lone_manager_warnings(raft: Consensus) -> list[str]:
     if raft.leader is None or len(raft.members) == 1:
         return []
     return [
@@ -15,7 +15,7 @@ def lone_manager_warnings(raft: Agreement) -> list[str]:
     ]
 
 
-def manager_leave_warning(raft: Agreement) -> str:
+def manager_leave_warning(raft: Consensus) -> str:
     members = len(raft.members)
     text = "You are attempting to leave the swarm on a node that is participating as a manager. "
     if members == 0:

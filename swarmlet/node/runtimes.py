@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet.agent.task_store import FileJournal
+from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.node.config import DaemonConfig
@@ -150,7 +150,7 @@ def _ran_before(worker: Path) -> str:
     """The runtime of the last tasks, for versions that did not save it; empty if there were none."""
     if not worker.is_dir():
         return ""
-    started = [task for task in FileJournal(worker / "tasks").load() if _container_id(task)]
+    started = [task for task in FileTaskStore(worker / "tasks").load() if _container_id(task)]
     living = [task for task in started if not taskstate.is_terminal(task.status.state)]
     if not started:
         return ""

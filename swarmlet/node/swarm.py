@@ -18,24 +18,24 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.manager_client import LeaderLink
-from swarmlet.agent.task_store import FileJournal
+from swarmlet.agent.manager_client import ManagerClient
+from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.keyring import SealBroken
 from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
-from swarmlet.node import manager_loader as managercode
+from swarmlet.node import manager_loader
 from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.connection_warnings import containers_left_warning, no_answer, way_back
+from swarmlet.node.connection_warnings import containers_left_warning, no_response, way_back
 from swarmlet.node.memory import keep_trimmed
 from swarmlet.node.networks import network_of, remembered_tables
 from swarmlet.node.runtimes import start_cleanup
-from swarmlet.node.security.cert_renewal import IdentityKeeper
+from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.node.state.directory import Membership, StateDir
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
@@ -63,7 +63,7 @@ class SwarmNode:
         config: DaemonConfig,
         state: StateDir,
         identity: Identity,
-        vault: Vault,
+        vault: KeyStore,
         membership: Membership,
         runtime: Runtime,
         now: Callable[[], datetime],
@@ -73,7 +73,7 @@ class SwarmNode:
         """`failure` gets the error that keeps the node from going on."""
         self._config = replace(config, listen_addr=listen_address(membership, config))
         self._state = state
-        self._keeper = IdentityKeeper(
+        self._keeper = CertificateRenewer(
             identity=identity,
             save=vault.save,
             managers=lambda: self.membership.managers,
@@ -83,7 +83,7 @@ class SwarmNode:
             now=now,
             rng=rng,
         )
-        self.vault = vault
+        self.keystore = vault
         self.membership = membership
         self._is_unsaved = asyncio.Event()
         self._now = now
@@ -103,10 +103,10 @@ class SwarmNode:
         self._has_had_session = asyncio.Event()
         self._leader_generation = 0
         self.network = network_of(
-            membership, config, state, runtime, guests_changed=lambda: self.agent.describe_again()
+            membership, config, state, runtime, standalone_changed=lambda: self.agent.describe_again()
         )
         self._dial = Dialer(lambda: self.identity, AGENT_PROTOCOL)
-        self._link = LeaderLink(
+        self._link = ManagerClient(
             membership.managers,
             channel=lambda address: self._keeper.any_manager(self._from_here(address)),
             dial=lambda peer, address, protocol: self._dial(peer, self._from_here(address), protocol),
@@ -122,11 +122,11 @@ class SwarmNode:
             network=self.network,
             address=split_address(membership.advertise_addr)[0],
             boot_id=new_id(rng),
-            journal=FileJournal(state.worker / "tasks"),
+            journal=FileTaskStore(state.worker / "tasks"),
             tables=remembered_tables(state),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
-            guests=self.network.guests,
+            standalone_containers=self.network.guests,
             now=now,
             rng=rng,
         )
@@ -265,7 +265,7 @@ class SwarmNode:
         seconds = self._cut_off_seconds
         if seconds < CERTAIN_SECONDS:
             return ""
-        return self._shut_out() or no_answer(self.membership.managers, seconds)
+        return self._shut_out() or no_response(self.membership.managers, seconds)
 
     def _shut_out(self) -> str:
         """`way_back` if this node's certificate is not valid; empty otherwise.
@@ -322,11 +322,11 @@ class SwarmNode:
 
     async def _prepare_role(self) -> None:
         # First, so that a node that cannot load it stays a worker by its certificate.
-        await managercode.load()
+        await manager_loader.load()
         await self._keeper.renew()
 
     async def _start_manager(self) -> None:
-        await managercode.load()
+        await manager_loader.load()
         from swarmlet.node.backup.repair import with_remedy
         from swarmlet.node.manager import Manager
         from swarmlet.raft.directory import LogDiverged
@@ -337,7 +337,7 @@ class SwarmNode:
             manager = Manager(
                 config=self._config,
                 state=self._state,
-                vault=self.vault,
+                vault=self.keystore,
                 just_locked=lambda: self._spawn(self._renew_locked(), "renew-locked"),
                 identity=lambda: self.identity,
                 advertise_addr=self.membership.advertise_addr,
@@ -378,7 +378,7 @@ class SwarmNode:
             superseded = manager.raft.core.was_superseded
             while True:
                 try:
-                    await asyncio.to_thread(self.vault.end_manager, keep_aside=superseded)
+                    await asyncio.to_thread(self.keystore.end_manager, keep_aside=superseded)
                     break
                 except OSError as error:
                     log.warning("cannot put this manager's old log away yet", error=str(error))
@@ -489,12 +489,12 @@ class SwarmNode:
             self.image_cleanup.configure(info.image_cleanup)
         self._leader_generation = info.generation
         self._has_had_session.set()
-        wanted = info.node.spec.role
-        if self.manager is not None and wanted == pb.NODE_ROLE_WORKER:
+        desired = info.node.spec.role
+        if self.manager is not None and desired == pb.NODE_ROLE_WORKER:
             # The leader may be of a group that was recreated, perhaps from a backup. The old group may never
             # hear of that by itself.
             self.manager.raft.superseded(info.generation)
-        self._role.wants(wanted)
+        self._role.wants(desired)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -508,7 +508,7 @@ class RoleFollower:
     begin_manager: Callable[[], Awaitable[None]]
     changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
     """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
-    _told: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self._wanted = self.certified()
@@ -516,22 +516,22 @@ class RoleFollower:
     def wants(self, role: pb.NodeRole.ValueType) -> None:
         """The leader wants this role."""
         self._wanted = role
-        self._told.set()
+        self._reported.set()
 
     def manager_ended(self) -> None:
         """The raft group has removed this manager, whichever role the leader wants by now."""
-        self._told.set()
+        self._reported.set()
 
     async def run(self) -> None:
         """Works until cancelled; retries after errors."""
         while True:
-            await self._told.wait()
-            self._told.clear()
+            await self._reported.wait()
+            self._reported.clear()
             async with self.changing:
                 is_done = await self._follow()
             if not is_done:
                 await asyncio.sleep(RETRY_SECONDS)
-                self._told.set()
+                self._reported.set()
 
     async def _follow(self) -> bool:
         # A manager keeps its role until the raft group has removed it.

@@ -24,7 +24,7 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.node.advertise import requested_listen_address
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import StateDir
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
@@ -33,7 +33,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 
 LEADER_SECONDS = 20.0
-USABLE_SECONDS_MAX = 5.0
+USABLE_TIMEOUT_SECONDS = 5.0
 
 Founded = TypeVar("Founded", pb.SwarmInitResponse, pb.RestoreResponse)
 
@@ -62,10 +62,10 @@ def check_forced(
         )
     if cluster is None:
         return
-    wanted = address_plan(request)
+    desired = address_plan(request)
     # Docker's clients always send a subnet size.
     has_size = request.default_addr_pool or request.subnet_size not in (0, DEFAULT_SUBNET_SIZE)
-    present = address_plan(
+    current = address_plan(
         pb.SwarmInitRequest(
             default_addr_pool=cluster.default_addr_pool,
             subnet_size=cluster.subnet_size,
@@ -77,7 +77,7 @@ def check_forced(
         ("--default-addr-pool-mask-length", has_size, "subnet_size"),
         ("--data-path-port", request.data_path_port, "data_path_port"),
     ):
-        if is_given and getattr(wanted, field) != getattr(present, field):
+        if is_given and getattr(desired, field) != getattr(current, field):
             raise InvalidArgument(f"{flag} cannot be changed by --force-new-cluster: networks depend on it")
 
 
@@ -126,9 +126,9 @@ def first_manager(
     return Identity.from_pem(certificate_pem=certificate, key_pem=key, root_pem=root.certificate_pem)
 
 
-def found_group(state: StateDir, vault: Vault, member: pb.RaftMember) -> None:
+def found_group(state: StateDir, keystore: KeyStore, member: pb.RaftMember) -> None:
     """Writes the log of a raft group that has only this member."""
-    files = RaftFiles(state.raft, vault.keys.ring)
+    files = RaftFiles(state.raft, keystore.keys.ring)
     bootstrap(files, member)
     files.journal.close()
 
@@ -155,13 +155,13 @@ async def found_cluster(
     await until_usable(manager.store, swarm.identity.node_id)
 
 
-async def founded(swarm: SwarmNode, answer: type[Founded]) -> Founded:
+async def founded(swarm: SwarmNode, response: type[Founded]) -> Founded:
     """The response to the user for a swarm whose only manager is this node."""
     assert swarm.manager is not None
     await swarm.manager.wait_until_leading(LEADER_SECONDS)
     cluster = swarm.manager.store.view.cluster()
     assert cluster is not None
-    return answer(
+    return response(
         node_id=swarm.identity.node_id,
         worker_join_token=cluster.join_tokens.worker,
         manager_join_token=cluster.join_tokens.manager,
@@ -173,10 +173,10 @@ async def until_usable(store: Store, node_id: str) -> None:
     """Returns once the new swarm has its ingress network and its node has reported its state.
 
     Scripts rely on both at once: they replace that network, and list the nodes. Also returns,
-    without an error, after USABLE_SECONDS_MAX.
+    without an error, after USABLE_TIMEOUT_SECONDS.
     """
     with suppress(TimeoutError), store.watching(_is_awaited) as watcher:
-        async with asyncio.timeout(USABLE_SECONDS_MAX):
+        async with asyncio.timeout(USABLE_TIMEOUT_SECONDS):
             while not _is_usable(store.view, node_id):
                 await watcher.next()
 

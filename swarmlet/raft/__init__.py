@@ -1,4 +1,4 @@
-"""Agreement between managers: PySyncObj's engine, made safe.
+"""Consensus between managers: PySyncObj's engine, made safe.
 
 A replicated log of opaque byte strings. Nothing outside imports pysyncobj; nothing in here knows what the
 bytes mean. `consensus` is the interface for other packages.

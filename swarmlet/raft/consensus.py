@@ -45,7 +45,7 @@ class StateMachine(Protocol):
         """Begins to restore a snapshot. Nothing changes before `finish` is called on the result."""
 
 
-class Agreement(Protocol):
+class Consensus(Protocol):
     """One manager's view of the group."""
 
     @property

@@ -41,8 +41,8 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.features import VersionTooOld
 from swarmlet.raft.directory import LogDiverged
-from swarmlet.raft.follower import Following
-from swarmlet.raft.leader import Leading
+from swarmlet.raft.follower import FollowerRole
+from swarmlet.raft.leader import LeaderRole
 from swarmlet.raft.state import DATA, LEADER, Outcome
 from swarmlet.raft.validation import objection
 from swarmlet.raft.wal import Entry
@@ -54,7 +54,7 @@ APPLY_BYTES_MAX = 16 << 10
 log = structlog.get_logger(__name__)
 
 
-class Core(Leading, Following):
+class Core(LeaderRole, FollowerRole):
     """One manager's protocol. Everything durable is in the journal and the snapshot given."""
 
     def receive(self, sender: str, message: pb.RaftMessage) -> None:
@@ -157,7 +157,7 @@ class Core(Leading, Following):
     def deadline(self) -> float:
         """When, on the engine's clock, the next round is due if nothing happens."""
         if self.state == LEADER:
-            return min(self._heartbeat_due, self._commit_told_by)
+            return min(self._heartbeat_due, self._commit_notify_by)
         if self.node_id not in self.members:
             return float("inf")
         return self.election_deadline

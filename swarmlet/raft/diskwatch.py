@@ -25,7 +25,7 @@ class DiskWatch:
     def write_begins(self) -> None:
         self._began = self._clock()
         if self._timer is None:
-            self._timer = self._loop.call_later(self.seconds, self._look)
+            self._timer = self._loop.call_later(self.seconds, self._poll)
 
     def write_ends(self) -> None:
         self._began = None
@@ -35,13 +35,13 @@ class DiskWatch:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
         if self._began is None:
             return
         left = self._began + self.seconds - self._clock()
         if left > 0:
-            self._timer = self._loop.call_later(left, self._look)
+            self._timer = self._loop.call_later(left, self._poll)
         else:
             self.is_hanging = True
             self._hangs()

@@ -47,8 +47,8 @@ class Elections(EngineState):
         super().peer_disconnected(peer)
         if self.state == FOLLOWER and peer == self.leader_id:
             self._leader_heard_at = float("-inf")
-            patience = self._rng.uniform(*MISSED_LEADER_SHARES) * self._settings.election_seconds_min
-            self.election_deadline = min(self.election_deadline, self.now() + patience)
+            timeout = self._rng.uniform(*MISSED_LEADER_SHARES) * self._settings.election_seconds_min
+            self.election_deadline = min(self.election_deadline, self.now() + timeout)
 
     @property
     def missing_entries(self) -> int:
@@ -72,7 +72,7 @@ class Elections(EngineState):
         if self._votes_suffice():
             self._start_election()
             return
-        self._ask_for_votes(self._pre_vote_term, pre_vote=True, transfer=False)
+        self._request_votes(self._pre_vote_term, pre_vote=True, transfer=False)
 
     def _start_election(self, *, transfer: bool = False) -> None:
         self._pre_vote_term = 0
@@ -83,9 +83,9 @@ class Elections(EngineState):
         if self._votes_suffice():
             self._lead()
             return
-        self._ask_for_votes(self.term, pre_vote=False, transfer=transfer)
+        self._request_votes(self.term, pre_vote=False, transfer=transfer)
 
-    def _ask_for_votes(self, term: int, *, pre_vote: bool, transfer: bool) -> None:
+    def _request_votes(self, term: int, *, pre_vote: bool, transfer: bool) -> None:
         request = pb.RequestVote(
             last_log_index=self.last_index,
             last_log_term=self._journal[-1][2],
@@ -107,8 +107,8 @@ class Elections(EngineState):
         if request.pre_vote:
             granted = term > self.term and is_current and not self._hears_a_leader()
             reply = pb.VoteReply(pre_vote=True, granted=granted, leader=self._known_leader())
-            answer = pb.RaftMessage(term=term if granted else self.term, vote_reply=reply)
-            self._send_message(sender, answer, True)
+            response = pb.RaftMessage(term=term if granted else self.term, vote_reply=reply)
+            self._send_message(sender, response, True)
             return
         if term > self.term:
             if self._hears_a_leader() and not request.transfer:

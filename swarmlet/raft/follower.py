@@ -15,7 +15,7 @@ from swarmlet.raft.state import NOOP, IncomingSnapshot, Outcome, checksum
 from swarmlet.raft.wal import Entry
 
 
-class Following(Elections):
+class FollowerRole(Elections):
     def _on_append(self, sender: str, append: pb.AppendEntries) -> None:
         self._committed_there = append.commit_index
         entries: list[Entry] = [(e.command, e.index, e.term) for e in append.entries]
@@ -104,28 +104,28 @@ class Following(Elections):
             self._send(sender, append_reply=reply)
             return
         incoming = self._incoming
-        wanted = (chunk.last_index, chunk.last_term, sender)
-        if incoming is None or (incoming.last_index, incoming.last_term, incoming.sender) != wanted:
-            incoming = self._incoming = IncomingSnapshot(*wanted)
+        desired = (chunk.last_index, chunk.last_term, sender)
+        if incoming is None or (incoming.last_index, incoming.last_term, incoming.sender) != desired:
+            incoming = self._incoming = IncomingSnapshot(*desired)
         if chunk.data and chunk.offset == incoming.size and not incoming.is_busy:
             incoming.is_busy = True
-            self._carrier.write_part(incoming, chunk)
+            self._snapshot_manager.write_part(incoming, chunk)
         else:
-            self._say_what_is_here(incoming, chunk.round)
+            self._send_log_position(incoming, chunk.round)
 
     def part_written(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
         """Call when a part is in its file. After the last one, `incoming` stays busy: it is installed."""
         incoming.size += len(chunk.data)
         incoming.is_busy = chunk.last
         if incoming is self._incoming:
-            self._say_what_is_here(incoming, chunk.round)
+            self._send_log_position(incoming, chunk.round)
 
     def refuse_snapshot(self, incoming: IncomingSnapshot) -> None:
         """Call when the snapshot is damaged or cannot be kept: the leader is asked for all of it again."""
         if incoming is self._incoming:
             self._incoming = None
 
-    def _say_what_is_here(self, incoming: IncomingSnapshot, round_: int) -> None:
+    def _send_log_position(self, incoming: IncomingSnapshot, round_: int) -> None:
         reply = pb.SnapshotReply(last_index=incoming.last_index, next_offset=incoming.size, round=round_)
         self._send(incoming.sender, snapshot_reply=reply)
 

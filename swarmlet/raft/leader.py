@@ -16,7 +16,7 @@ from swarmlet.raft.elections import Elections
 from swarmlet.raft.state import (
     LEADER,
     MEMBERSHIP,
-    Flight,
+    Inflights,
     Outcome,
     ProposalCallback,
     SnapshotTransfer,
@@ -31,14 +31,14 @@ APPEND_ENTRIES_MAX = 1024
 IN_FLIGHT_BYTES_MAX = 16 << 20
 ENTRY_OVERHEAD_BYTES = 32
 LEARNER_LAG_ENTRIES_MAX = 200
-COMMIT_TOLD_SECONDS = 0.005
+COMMIT_NOTIFY_SECONDS = 0.005
 """How long a new commit index waits to be sent together with entries, before it is sent alone."""
 
 log = structlog.get_logger(__name__)
 
 
-class Leading(Elections):
-    _commit_told_by = float("inf")
+class LeaderRole(Elections):
+    _commit_notify_by = float("inf")
 
     def take_proposals(self, proposals: deque[tuple[bytes, ProposalCallback]]) -> None:
         """Moves proposals (command byte included) into the leader's log, or refuses them."""
@@ -86,11 +86,11 @@ class Leading(Elections):
         """Sends what followers lack, the commit index when it moved, and heartbeats when they are due."""
         now = self.now()
         is_due = now >= self._heartbeat_due
-        wanted = self._replicate_now or now >= self._commit_told_by
+        desired = self._replicate_now or now >= self._commit_notify_by
         self._replicate_now = False
-        if self.state != LEADER or not (is_due or wanted):
+        if self.state != LEADER or not (is_due or desired):
             return
-        self._commit_told_by = float("inf")
+        self._commit_notify_by = float("inf")
         if is_due:
             self._heartbeat_due = now + self._settings.heartbeat_seconds
         self._round += 1
@@ -105,7 +105,7 @@ class Leading(Elections):
             self._send_snapshot(peer)
             return
         self._transfers.pop(peer, None)
-        flight = self._flights.setdefault(peer, Flight())
+        flight = self._flights.setdefault(peer, Inflights())
         must_speak = True
         while must_speak or (next_index <= self.last_index and flight.bytes < IN_FLIGHT_BYTES_MAX):
             place = next_index, flight.bytes < IN_FLIGHT_BYTES_MAX
@@ -120,9 +120,9 @@ class Leading(Elections):
             must_speak = False
         self.next_index[peer] = next_index
 
-    def _append_at(self, next_index: int, has_room: bool) -> tuple[pb.RaftMessage, int]:
+    def _append_at(self, next_index: int, has_capacity: bool) -> tuple[pb.RaftMessage, int]:
         """The message for all followers that lack the entries from `next_index` on, and its size in bytes."""
-        entries = self._entries_for(next_index) if has_room else []
+        entries = self._entries_for(next_index) if has_capacity else []
         previous = self._entry(next_index - 1)
         assert previous is not None
         message = pb.RaftMessage(term=self.term, sender_address=self._own_address)
@@ -145,7 +145,7 @@ class Leading(Elections):
                 return entries[:count]
         return entries
 
-    def is_mere_answer(self, message: pb.RaftMessage) -> bool:
+    def is_response_only(self, message: pb.RaftMessage) -> bool:
         """Whether a message only confirms that its sender has the log, all of which is committed."""
         return (
             self.state == LEADER
@@ -200,7 +200,7 @@ class Leading(Elections):
     def _read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
         if not transfer.is_reading:
             transfer.is_reading = True
-            self._carrier.read_part(peer, transfer)
+            self._snapshot_manager.read_part(peer, transfer)
 
     def part_read(self, peer: str, transfer: SnapshotTransfer, offset: int, data: bytes) -> None:
         """Sends `data`, which the snapshot holds from `offset` on, if the follower needs that next."""
@@ -264,7 +264,7 @@ class Leading(Elections):
         # Entries of earlier terms are committed only through one of this term (Raft, 5.4.2).
         if entry is not None and entry[2] == self.term:
             self._set_commit(reached)
-            self._commit_told_by = min(self._commit_told_by, self.now() + COMMIT_TOLD_SECONDS)
+            self._commit_notify_by = min(self._commit_notify_by, self.now() + COMMIT_NOTIFY_SECONDS)
 
     def _check_quorum(self, now: float) -> None:
         oldest = self._majority_value(self.heard_at, now, float("-inf"))

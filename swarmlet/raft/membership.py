@@ -15,9 +15,9 @@ from swarmlet.api.errors import Conflict, FailedPrecondition, Unavailable
 from swarmlet.raft.core import Core
 from swarmlet.raft.state import MEMBERSHIP
 
-REACH_SECONDS_MAX = 10.0
+REACH_TIMEOUT_SECONDS = 10.0
 """How long the leader tries to reach a new manager."""
-CATCH_UP_SECONDS_MAX = 45.0
+CATCH_UP_TIMEOUT_SECONDS = 45.0
 POLL_SECONDS = 0.05
 
 LOSS_OF_QUORUM = "can't remove member from the raft: this would result in a loss of quorum"
@@ -80,15 +80,15 @@ class MembershipChanges:
         while not self.core.learner_is_current(member.node_id):
             self.check_leads()
             was_reached = was_reached or self.core.is_connected(member.node_id)
-            if not was_reached and loop.time() - began > REACH_SECONDS_MAX:
+            if not was_reached and loop.time() - began > REACH_TIMEOUT_SECONDS:
                 raise Unavailable(
                     f"the swarm's leader cannot reach the new manager at {member.address}: check that "
                     "address (--advertise-addr), and that its TCP port is open to the managers"
                 )
-            if loop.time() - began > CATCH_UP_SECONDS_MAX:
+            if loop.time() - began > CATCH_UP_TIMEOUT_SECONDS:
                 raise Unavailable(
                     f"the new manager at {member.address} could not be brought up to date within "
-                    f"{CATCH_UP_SECONDS_MAX:.0f} s, so it does not count as a manager yet"
+                    f"{CATCH_UP_TIMEOUT_SECONDS:.0f} s, so it does not count as a manager yet"
                 )
             await asyncio.sleep(POLL_SECONDS)
 

@@ -1,4 +1,4 @@
-"""One manager's raft on the event loop: the driver, and `Agreement` for other packages.
+"""One manager's raft on the event loop: the driver, and `Consensus` for other packages.
 
 The driver is the only user of `core`. It sleeps until something happens or the next heartbeat or election is
 due, and syncs the journal once per round in a thread, so writes that arrive together share one sync.
@@ -28,8 +28,8 @@ from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.diskwatch import DiskWatch
 from swarmlet.raft.membership import MembershipChanges
-from swarmlet.raft.reachability import Contact
-from swarmlet.raft.snapshot_transfer import Carrier, restore_at_once
+from swarmlet.raft.reachability import Reachability
+from swarmlet.raft.snapshot_transfer import SnapshotManager, restore_at_once
 from swarmlet.raft.state import DATA, LEADER, MEMBERSHIP, NOOP, Outcome, ProposalCallback, RaftSettings
 from swarmlet.raft.waiters import Waiters
 from swarmlet.raft.worker import Worker
@@ -38,7 +38,7 @@ from swarmlet.util.histogram import Histogram
 PROPOSALS_MAX = 10_000
 INBOX_EVENTS_MAX = 256
 """If this many events wait for the next round, nothing more is read from the other managers."""
-PROPOSE_SECONDS_MAX = 10.0
+PROPOSE_TIMEOUT_SECONDS = 10.0
 COMMIT_NOTE_SECONDS = 1.0
 """How old the commit index on disk may be; it only serves a manager that starts again."""
 
@@ -78,7 +78,7 @@ def bootstrap(files: RaftFiles, member: pb.RaftMember) -> None:
 
 
 class RaftNode:
-    """Implements `consensus.Agreement`."""
+    """Implements `consensus.Consensus`."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class RaftNode:
         self._workers = [new_worker(name) for name in ("raft-journal", "raft-snapshot", "raft-transfer")]
         syncing, keeping, transferring = self._workers
         self._begin_sync = syncing.begin
-        self._carrier = Carrier(
+        self._snapshot_manager = SnapshotManager(
             files=files,
             machine=machine,
             settings=settings,
@@ -142,9 +142,9 @@ class RaftNode:
             settings=settings,
             rng=rng,
             send=self._queue_message,
-            carrier=self._carrier,
+            carrier=self._snapshot_manager,
         )
-        self._carrier.core = self.core
+        self._snapshot_manager.core = self.core
         self.core.reached_at = address
         self._settings = self._defaults = settings
         self._disk = DiskWatch(settings.election_seconds_max, clock=self.core.now, hangs=self._disk_hangs)
@@ -156,9 +156,9 @@ class RaftNode:
             on_core=self._on_core,
             check_leads=self._check_leads,
         )
-        self._contact = Contact(silence_seconds=2 * settings.election_seconds_max)
+        self._contact = Reachability(silence_seconds=2 * settings.election_seconds_max)
 
-    # ---- Agreement
+    # ---- Consensus
 
     def configure(self, config: pb.RaftConfig) -> None:
         """Applies a cluster's spec to the settings that this manager began with."""
@@ -260,7 +260,7 @@ class RaftNode:
         A crash on the way leaves files that the current and the older keys open.
         Raises OSError when the disk fails, Unavailable when this manager stops before.
         """
-        await self._carrier.reseal(self._waiters.next_round)
+        await self._snapshot_manager.reseal(self._waiters.next_round)
 
     # ---- membership
 
@@ -292,13 +292,13 @@ class RaftNode:
         self._handing_over += 1
         try:
             async with asyncio.timeout(self._settings.election_seconds_max):
-                asked = False
+                requested = False
                 while self.core.state == LEADER:
-                    if not asked and self.core.transfer_leadership(target):
-                        asked = True
+                    if not requested and self.core.transfer_leadership(target):
+                        requested = True
                         self._wake()
                     await self._waiters.next_round()
-                return asked
+                return requested
         except TimeoutError:
             return False
         finally:
@@ -309,7 +309,7 @@ class RaftNode:
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
         self._contact.heard(peer, self.core.now())
-        if self._is_idle and self.core.is_mere_answer(message):
+        if self._is_idle and self.core.is_response_only(message):
             # No caller waits for it, and a round would cost more than handling it at once.
             self.core.receive(peer, message)
             if self.core.has_backlog:
@@ -432,7 +432,7 @@ class RaftNode:
         leader_id = self.core.leader_id
         self._contact.leader_is(leader_id, self.core.now())
         self._waiters.round_done((self.is_leader, leader_id, self.core.term), self._not_leader)
-        self._carrier.begin_what_is_due()
+        self._snapshot_manager.begin_what_is_due()
         assert self._ended is not None
         if self.core.was_removed:
             self._ended.set_result(None)
@@ -518,7 +518,7 @@ class RaftNode:
 
         self._proposals.append((command, finish))
         self._wake()
-        limit = self._loop.call_later(PROPOSE_SECONDS_MAX, _give_up, done)
+        limit = self._loop.call_later(PROPOSE_TIMEOUT_SECONDS, _give_up, done)
         began = time.perf_counter()
         try:
             result = await done
@@ -553,15 +553,15 @@ class RaftNode:
         for _, callback in self._proposals:
             callback(None, Outcome.NOT_LEADER)
         self._proposals.clear()
-        self.core._answer_all_unknown()
+        self.core._resolve_all_unknown()
         self._waiters.stop()
         self._waiters.leadership_is((False, None, self.core.term))
         self._transport.set_peers({})
-        await self._carrier.close()
+        await self._snapshot_manager.close()
         for worker in self._workers:
             # What is being written is finished before the files are closed.
             await worker.stop()
-        self._carrier.discard_leftovers()
+        self._snapshot_manager.discard_leftovers()
         self._files.journal.close()
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 
-class Contact:
+class Reachability:
     """Times are seconds on one monotonic clock, the caller's."""
 
     def __init__(self, *, silence_seconds: float) -> None:

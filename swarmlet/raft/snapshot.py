@@ -25,7 +25,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
-from swarmlet.util.files import BREATH_BYTES, AsideFile, let_others_run, remove_leftovers
+from swarmlet.util.files import BREATH_BYTES, AtomicFile, let_others_run, remove_leftovers
 
 FILE_MAGIC = b"SWSNAP\x00\x02"
 STREAM_MAGIC = b"SWSTRM\x00\x01"
@@ -194,7 +194,7 @@ class SnapshotWriter:
     def __init__(self, path: Path, keys: KeyRing) -> None:
         """`path`: the place it will take. Raises OSError, as every method does."""
         self._place = path
-        self._file = AsideFile(path)
+        self._file = AtomicFile(path)
         self.seal = FileSeal.new(FILE_MAGIC, keys.current)
         self._buffer = bytearray()
         self._number = 0

@@ -23,7 +23,7 @@ from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotSource, Sn
 from swarmlet.raft.state import IncomingSnapshot, RaftSettings, SnapshotTransfer
 from swarmlet.raft.validation import snapshot_objection
 from swarmlet.raft.worker import Worker
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 RETRY_SECONDS = 10.0
 FEED_BYTES = 64 << 10
@@ -43,7 +43,7 @@ def restore_at_once(machine: StateMachine, source: SnapshotSource) -> None:
 
 
 @dataclass(eq=False, kw_only=True)
-class Carrier:
+class SnapshotManager:
     """Implements `state.SnapshotCarrier`. All methods on the event loop."""
 
     core: Core = field(init=False)
@@ -55,7 +55,7 @@ class Carrier:
     transfer_thread: Worker
     on_core: Callable[[Callable[[], None]], None]
     """Makes a call part of the next round."""
-    _background: Background = field(init=False, default_factory=Background)
+    _background: TaskSet = field(init=False, default_factory=TaskSet)
     _taking: asyncio.Task[None] | None = field(init=False, default=None)
     _rewriting: asyncio.Task[OSError | None] | None = field(init=False, default=None)
     _not_before: float = field(init=False, default=float("-inf"))

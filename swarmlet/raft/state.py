@@ -102,7 +102,7 @@ def _renamed(name: str) -> Any:
     return property(attrgetter(theirs), lambda state, value: setattr(state, theirs, value))
 
 
-class Flight:
+class Inflights:
     """What was sent to one follower and not confirmed yet: entries up to an index, and bytes."""
 
     def __init__(self) -> None:
@@ -198,7 +198,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._settings = settings
         self._rng = rng
         self._transmit = send
-        self._carrier = carrier
+        self._snapshot_manager = carrier
         self._journal = journal
         self._votes: set[str] = set()
         self._pre_vote_term = 0
@@ -208,7 +208,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._peer_rounds: dict[str, int] = {}
         self._replicate_now = False
         self._heartbeat_due = 0.0
-        self._flights: dict[str, Flight] = {}
+        self._flights: dict[str, Inflights] = {}
         self._contacts: dict[str, str] = {}
         self._learners: dict[str, str] = {}
         # The round's messages, which followers share, by next index and whether they may hold entries.
@@ -384,7 +384,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
     def _become_follower(self, term: int, leader: str | None) -> None:
         if self.state == LEADER:
-            self._answer_all_unknown()
+            self._resolve_all_unknown()
         if term > self.term:
             self._enter_term(term, None)
         self.leader_id, self.state = leader, FOLLOWER
@@ -395,7 +395,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._learners.clear()
         self._transfers.clear()
 
-    def _answer_all_unknown(self) -> None:
+    def _resolve_all_unknown(self) -> None:
         waiting, self._waiting = self._waiting, {}
         for _, callback in waiting.values():
             callback(None, Outcome.UNKNOWN)
@@ -431,8 +431,8 @@ class EngineState(SyncObj):  # type: ignore[misc]
         covered = [c for c in self._configurations if c[0] <= last_index][-1]
         self._configurations = [covered, *(c for c in self._configurations if c[0] > last_index)]
         # A follower that is being sent a snapshot also needs the entries after it.
-        wanted = min((t.last_index for t in self._transfers.values()), default=last_index)
-        keep_from = min(self._worth_keeping_from(last_index), wanted)
+        desired = min((t.last_index for t in self._transfers.values()), default=last_index)
+        keep_from = min(self._worth_keeping_from(last_index), desired)
         keep_from = max(self._journal[0][1], keep_from, last_index - ENTRIES_FOR_TRANSFERS_MAX)
         self._journal.forget_before(keep_from)
 

@@ -25,12 +25,12 @@ from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.raft.node import PeerEvents
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 QUEUE_BYTES_MAX = 64 << 20
 RECONNECT_SECONDS_MIN = 0.05
 RECONNECT_SECONDS_MAX = 0.5
-CONNECT_SECONDS_MAX = 2.0
+CONNECT_TIMEOUT_SECONDS = 2.0
 LET_IN = b"\x01"
 
 Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
@@ -49,7 +49,7 @@ class StreamTransport:
         self._rng = rng
         self._events: PeerEvents | None = None
         self._links: dict[str, _Link] = {}
-        self._calling = Background()
+        self._calling = TaskSet()
         self._encoded: tuple[pb.RaftMessage, bytes] | None = None
 
     def attach(self, events: PeerEvents) -> None:
@@ -128,7 +128,7 @@ class _Link:
         """One connection from its beginning to its end; True when the peer had let this manager in."""
         call = _Call()
         try:
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 await self.connect(self.peer, self.address, lambda: call)
                 await call.settled.wait()
             if not call.is_let_in:
@@ -226,12 +226,12 @@ class _Stream(Connection):
             log.error("stream ended", peer=self.peer, reason=str(error))
             self.abort()
 
-    def _wait_for(self, room: asyncio.Future[None] | None) -> None:
+    def _wait_for(self, capacity: asyncio.Future[None] | None) -> None:
         """Stops reading until there is room. The peer queues its messages, or drops the connection."""
-        if room is not None and self.is_open and not self._is_waiting:
+        if capacity is not None and self.is_open and not self._is_waiting:
             self._is_waiting = True
             self._transport.pause_reading()
-            room.add_done_callback(self._go_on)
+            capacity.add_done_callback(self._go_on)
 
     def _go_on(self, _: asyncio.Future[None]) -> None:
         self._is_waiting = False

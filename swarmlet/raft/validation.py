@@ -21,7 +21,7 @@ NUMBER_MAX = (1 << 62) - 1
 SNAPSHOT_BYTES_MAX = 4 << 30
 NAME_LENGTH_MAX = 256
 """For node ids and addresses."""
-FIRST_INDEX_ASKED = 2
+FIRST_INDEX_CHECKED = 2
 """No manager lacks the first entry: every log begins with it."""
 
 
@@ -37,8 +37,8 @@ def objection(message: pb.RaftMessage, own_term: int) -> str | None:
         case "append_entries":
             return _append_objection(message.append_entries, message.term)
         case "append_reply" if message.append_reply.reset:
-            wanted = message.append_reply.next_index
-            return "it asks for the beginning of the log" if wanted < FIRST_INDEX_ASKED else None
+            desired = message.append_reply.next_index
+            return "it asks for the beginning of the log" if desired < FIRST_INDEX_CHECKED else None
         case "snapshot_chunk":
             chunk = message.snapshot_chunk
             if chunk.last_index > NUMBER_MAX or chunk.last_term > message.term:

@@ -38,7 +38,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
 from swarmlet.raft.watermark import Watermark, WatermarkFile
-from swarmlet.util.files import AsideFile, let_others_run, pwrite_all, remove_leftovers, replace_file
+from swarmlet.util.files import AtomicFile, let_others_run, pwrite_all, remove_leftovers, replace_file
 
 FILE_MAGIC = b"SWJRNL\x00\x02"
 _FRAME_MAGIC = 0x53574A46
@@ -455,14 +455,14 @@ class JournalRewrite:
         self.sequence = 0
         self._beginning, self._entries, self._end = beginning, entries, end
         self._path = path
-        self._file: AsideFile | None = None
+        self._file: AtomicFile | None = None
         self.is_written = False
         self.since: list[bytes] = []
         """Records that the journal got since this rewrite began."""
 
     def write(self) -> None:
         """Durable on return, but still beside the file in use."""
-        self._file = AsideFile(self._path)
+        self._file = AtomicFile(self._path)
         self._file.write(self.seal.header())
         payload: list[bytes] = []
         size = 0

@@ -30,9 +30,9 @@ from swarmlet.registry.credentials import decode_stored
 from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
 
-SECONDS_MAX: Final = 15.0
+TIMEOUT_SECONDS: Final = 15.0
 """For everything that one question takes."""
-CONNECT_SECONDS_MAX: Final = 5.0
+CONNECT_TIMEOUT_SECONDS: Final = 5.0
 """For a connection, and for all that a mirror says: behind a firewall that drops packets nothing comes."""
 DOCUMENT_BYTES_MAX: Final = 4 << 20
 
@@ -57,7 +57,7 @@ class RegistryError(Exception):
     """The reason why a registry gave no answer about an image."""
 
 
-class RegistryAway(RegistryError):
+class RegistryUnreachable(RegistryError):
     """The registry cannot be reached, whatever the image."""
 
 
@@ -97,7 +97,7 @@ NOBODY: Final = Credentials()
 
 
 def look_up(
-    reference: ImageReference, credentials: Credentials = NOBODY, *, seconds_max: float = SECONDS_MAX
+    reference: ImageReference, credentials: Credentials = NOBODY, *, seconds_max: float = TIMEOUT_SECONDS
 ) -> Image:
     """The image that the name means now. Raises RegistryError."""
     if reference.is_image_id():
@@ -106,7 +106,7 @@ def look_up(
     failures: list[RegistryError] = []
     for endpoint in endpoints(reference.host):
         try:
-            return _ask_endpoint(endpoint, reference, credentials, deadline)
+            return _request_endpoint(endpoint, reference, credentials, deadline)
         except RegistryError as error:
             failures.append(error)
             # Without TLS there may be an answer.
@@ -114,36 +114,36 @@ def look_up(
                 break
     # That a plain-HTTP registry speaks no TLS is not the reason.
     failures = [failure for failure in failures if not _NO_TLS.search(str(failure))] or failures
-    is_away = all(isinstance(failure, RegistryAway) for failure in failures)
+    is_away = all(isinstance(failure, RegistryUnreachable) for failure in failures)
     text = "; ".join(dict.fromkeys(map(str, failures)))
-    raise (RegistryAway if is_away else RegistryError)(text)
+    raise (RegistryUnreachable if is_away else RegistryError)(text)
 
 
-def _ask_endpoint(
+def _request_endpoint(
     endpoint: Endpoint, reference: ImageReference, credentials: Credentials, deadline: float
 ) -> Image:
     name = reference.host
     if endpoint.is_mirror:
         name = f"the mirror {endpoint.url}"
-        deadline = min(deadline, time.monotonic() + CONNECT_SECONDS_MAX)
+        deadline = min(deadline, time.monotonic() + CONNECT_TIMEOUT_SECONDS)
         if endpoint.url.startswith("http://"):
             credentials = NOBODY  # Docker Hub's are not for everybody on the way.
     with requests.Session() as session:
         try:
-            session.mount("https://", _Trusting(endpoint))
+            session.mount("https://", _CaAdapter(endpoint))
             return _Registry(session, endpoint, name, reference, credentials, deadline).image()
         except requests.ConnectionError as error:
-            raise RegistryAway(f"cannot connect to {name}: {innermost(error)}") from error
+            raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
         except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
             # Without the address, which may have a password.
             raise RegistryError(f"the address of the proxy or token service for {name} is invalid") from None
         except requests.RequestException as error:
-            raise RegistryAway(f"{name} does not answer: {innermost(error)}") from None
+            raise RegistryUnreachable(f"{name} does not answer: {innermost(error)}") from None
         except OSError as error:
             raise RegistryError(f"cannot read what certifies {name}: {error}") from None
 
 
-class _Trusting(HTTPAdapter):
+class _CaAdapter(HTTPAdapter):
     """Trusts the same certificate authorities as the engine, instead of the library's own."""
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -172,8 +172,8 @@ class _Registry:
     _authorization: str = ""
 
     def image(self) -> Image:
-        wanted = self._reference.digest or self._reference.with_tag().tag
-        document = self._read(f"manifests/{wanted}")
+        desired = self._reference.digest or self._reference.with_tag().tag
+        document = self._read(f"manifests/{desired}")
         digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
         if self._reference.digest.startswith("sha256:") and self._reference.digest != digest:
             raise RegistryError(f"{self._name} answers with another image than was asked for")
@@ -192,10 +192,10 @@ class _Registry:
 
     def _read(self, what: str) -> bytes:
         url = f"{self._endpoint.url}/v2/{self._reference.path}/{what}"
-        response = self._ask("GET", url, self._authorization, headers={"Accept": _ACCEPT})
+        response = self._send_request("GET", url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code == 401 and not self._authorization:
             self._authorization = self._authorized(response.headers.get("WWW-Authenticate", ""))
-            response = self._ask("GET", url, self._authorization, headers={"Accept": _ACCEPT})
+            response = self._send_request("GET", url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code in (401, 403):
             raise RegistryError(f"{self._name} denies access to {self._reference}")
         if response.status_code == 404:
@@ -212,24 +212,24 @@ class _Registry:
             if not _TOKEN.fullmatch(given.registry_token):
                 raise RegistryError(f"the token for {self._name} has characters that no token has")
             return f"Bearer {given.registry_token}"
-        asked = challenges.get("bearer", {})
-        realm = asked.pop("realm", "")
+        requested = challenges.get("bearer", {})
+        realm = requested.pop("realm", "")
         # No credentials in the clear where the registry itself is not.
         schemes = ("https://", "http://") if self._endpoint.url.startswith("http://") else ("https://",)
         if not realm.startswith(schemes):
             if "basic" in challenges:
                 return given.basic()
             raise RegistryError(f"{self._name} asks for credentials in a way that is not known")
-        asked = {"scope": f"repository:{self._reference.path}:pull", **asked}
+        requested = {"scope": f"repository:{self._reference.path}:pull", **requested}
         if given.identity_token:
             form = {
                 "grant_type": "refresh_token",
                 "client_id": "swarmlet",
                 "refresh_token": given.identity_token,
             }
-            response = self._ask("POST", realm, data={**asked, **form})
+            response = self._send_request("POST", realm, data={**requested, **form})
         else:
-            response = self._ask("GET", realm, given.basic(), params=asked)
+            response = self._send_request("GET", realm, given.basic(), params=requested)
         if response.status_code in (401, 403) and not (given.username or given.identity_token):
             raise RegistryError(f"{self._name} denies access to {self._reference} without credentials")
         # OAuth refuses a token that has expired with 400.
@@ -242,7 +242,9 @@ class _Registry:
         answer = _parse(self._body(response))
         return f"Bearer {answer.get('token') or answer.get('access_token') or ''}"
 
-    def _ask(self, method: str, url: str, authorization: str = "", **arguments: Any) -> requests.Response:
+    def _send_request(
+        self, method: str, url: str, authorization: str = "", **arguments: Any
+    ) -> requests.Response:
         """`arguments`: `headers`, `params` or `data`, as for `requests`."""
 
         def authorize(request: requests.PreparedRequest) -> requests.PreparedRequest:
@@ -256,7 +258,7 @@ class _Registry:
             url,
             # A function, as without one the library takes credentials from ~/.netrc.
             auth=authorize,
-            timeout=(min(CONNECT_SECONDS_MAX, left), left),
+            timeout=(min(CONNECT_TIMEOUT_SECONDS, left), left),
             stream=True,
             proxies=_proxies(url),
             # Said with each request, as REQUESTS_CA_BUNDLE would replace the session's.
@@ -276,7 +278,7 @@ class _Registry:
     def _seconds_left(self) -> float:
         left = self._deadline - time.monotonic()
         if left <= 0:
-            raise RegistryAway(f"{self._name} does not answer in time")
+            raise RegistryUnreachable(f"{self._name} does not answer in time")
         return left
 
 

@@ -44,31 +44,31 @@ def pin_all(images: Mapping[str, bytes]) -> dict[str, PinnedImage]:
     """
     # Each thread takes the next one: the interpreter's lock lets only one at a time.
     questions = iter(list(images.items()))
-    answers: SimpleQueue[tuple[str, PinnedImage | Exception]] = SimpleQueue()
+    responses: SimpleQueue[tuple[str, PinnedImage | Exception]] = SimpleQueue()
     away: dict[str, str] = {}
 
-    def ask() -> None:
+    def send_request() -> None:
         for image, auth in questions:
             try:
-                answers.put((image, _pin(image, auth, away)))
+                responses.put((image, _pin(image, auth, away)))
             except Exception as error:
-                answers.put((image, error))
+                responses.put((image, error))
 
     for _ in range(min(len(images), QUESTIONS_AT_ONCE_MAX)):
         # Not an executor's: those keep a program that was interrupted until a registry has answered.
-        threading.Thread(target=ask, name="registry", daemon=True).start()
+        threading.Thread(target=send_request, name="registry", daemon=True).start()
     pinned = {}
     for _ in images:
-        image, answer = answers.get()
-        if isinstance(answer, Exception):
-            raise answer
-        pinned[image] = answer
+        image, response = responses.get()
+        if isinstance(response, Exception):
+            raise response
+        pinned[image] = response
     return pinned
 
 
 def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
     # Its HTTP library takes longer to import than all else.
-    from swarmlet.registry.distribution import Credentials, RegistryAway, RegistryError, look_up
+    from swarmlet.registry.distribution import Credentials, RegistryError, RegistryUnreachable, look_up
 
     name = with_tag(image)
     try:
@@ -80,7 +80,7 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
     try:
         found = look_up(reference, Credentials.from_header(auth))
     except RegistryError as error:
-        if isinstance(error, RegistryAway):
+        if isinstance(error, RegistryUnreachable):
             away[reference.host] = str(error)
         return PinnedImage(name, reason=str(error))
     return PinnedImage(

@@ -19,7 +19,7 @@ _log = structlog.get_logger(__name__)
 
 
 @dataclass(kw_only=True)
-class Life:
+class ContainerState:
     """The known state of one container or program. It runs only once: an end is final."""
 
     exit_code: int | None = None
@@ -66,7 +66,7 @@ class Controller:
         """What the last health check has written."""
         raise NotImplementedError
 
-    async def _until_healthy(self, life: Life) -> None:
+    async def _until_healthy(self, life: ContainerState) -> None:
         await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
         if life.ended.is_set():
             await self._raise_for_end()
@@ -75,13 +75,13 @@ class Controller:
         elif life.unhealthy.is_set():
             await self._fail_unhealthy(life)
 
-    async def _until_ended(self, life: Life) -> None:
+    async def _until_ended(self, life: ContainerState) -> None:
         await first_of(life.ended.wait(), life.unhealthy.wait())
         if not life.ended.is_set():
             await self._fail_unhealthy(life)
         await self._raise_for_end()
 
-    async def _fail_unhealthy(self, life: Life) -> None:
+    async def _fail_unhealthy(self, life: ContainerState) -> None:
         _log.warning("task is unhealthy and is stopped", task_id=self._task.id)
         output = _one_line(await self._health_output())
         await self.shutdown()

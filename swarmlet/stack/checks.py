@@ -96,9 +96,9 @@ def _external_files(stack: Stack, state: State) -> Iterator[str]:
 def _add_networks(view: Tables, stack: Stack) -> Iterator[str]:
     """Adds all that are missing, even refused ones: they are no errors of their services too."""
     for spec in stack.networks:
-        present = view.networks.by_name(spec.name)
-        if present is not None:
-            if present.spec.labels.get(STACK_LABEL) != stack.name:
+        current = view.networks.by_name(spec.name)
+        if current is not None:
+            if current.spec.labels.get(STACK_LABEL) != stack.name:
                 yield (
                     f"network with name {spec.name} already exists, and does not belong to this stack: "
                     "declare it as external, or give this one another name"
@@ -129,16 +129,16 @@ def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
     )
 
 
-def _check_service(view: Tables, asked: pb.ServiceSpec, current: pb.Service | None) -> None:
+def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service | None) -> None:
     """Raises SwarmletError."""
     if current is not None:
-        spec = updated_spec(view, current, asked)
+        spec = updated_spec(view, current, requested)
         if spec == current.spec:
             return
-    elif view.services.by_name(asked.name) is not None:
+    elif view.services.by_name(requested.name) is not None:
         raise FailedPrecondition("name conflicts with an existing service that does not belong to this stack")
     else:
-        spec = deepcopy(asked)
+        spec = deepcopy(requested)
         fill_defaults(spec)
         check_settings(spec)
         resolve_networks(view, spec)

@@ -22,7 +22,7 @@ _ATTEMPTS: Final = 10
 class Progress(Protocol):
     """How a front end reports a deployment, and watches its services, which are named by their keys."""
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """A change begins."""
 
     def warn(self, text: str) -> None: ...
@@ -68,7 +68,7 @@ class Deployment:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
         # Before the services, which may need their ports.
         for service in plan.removed:
-            self._progress.say(f"Removing service {service.spec.name}")
+            self._progress.report(f"Removing service {service.spec.name}")
             with _failing_to(f"remove service {service.spec.name}"), suppress(NotFound):
                 await self._cluster("remove_service", service_id=service.id)
         # The last tasks of a service that was just removed may still use the volumes of the new one.
@@ -83,7 +83,7 @@ class Deployment:
             await self._deploy_what_can(postponed)
 
     async def _create(self, kind: str, spec: Any) -> Any:
-        self._progress.say(f"Creating {kind} {spec.name}")
+        self._progress.report(f"Creating {kind} {spec.name}")
         with _failing_to(f"create {kind} {spec.name}"):
             return await self._cluster(f"create_{kind}", spec=spec)
 
@@ -95,7 +95,7 @@ class Deployment:
         if current.spec.HasField("templating"):
             # Otherwise, the update would keep the present template driver.
             spec.templating.SetInParent()
-        self._progress.say(f"Updating {kind} {spec.name}")
+        self._progress.report(f"Updating {kind} {spec.name}")
         # The plan has allowed it for this version alone: it is not repeated after a conflict.
         planned = {f"{kind}_id": current.id, "version": current.version.index}
         with _failing_to(f"update {kind} {spec.name}"):
@@ -135,7 +135,7 @@ class Deployment:
             service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
             warnings = response.warnings
         else:
-            self._progress.say(f"Updating service {spec.name} (id: {service.id})")
+            self._progress.report(f"Updating service {spec.name} (id: {service.id})")
             # An update without changes still resumes a paused one, or stores new credentials.
             if is_changed or _is_paused(service) or spec.task_template.container_spec.pull_auth:
                 with _failing_to(f"update service {spec.name}"):
@@ -151,10 +151,12 @@ class Deployment:
             # It may have changed since the plan, while other services were waited for.
             current = (await self._cluster("get_service", reference=planned.id)).service
             is_merged = self._is_edit and current.spec != planned.spec
-            asked = merged(planned.spec, spec, current.spec) if is_merged else spec
-            keep_scale(asked.mode, current.spec.mode)
+            requested = merged(planned.spec, spec, current.spec) if is_merged else spec
+            keep_scale(requested.mode, current.spec.mode)
             version = current.version.index
-            return await self._cluster("update_service", service_id=current.id, version=version, spec=asked)
+            return await self._cluster(
+                "update_service", service_id=current.id, version=version, spec=requested
+            )
 
         for _ in range(_ATTEMPTS - 1):
             with suppress(Conflict):

@@ -36,17 +36,17 @@ def plan_edit(before: Stack, after: Stack, project: Project, state: State) -> Pl
         configs=[spec for spec in after.configs if spec != known_configs.get(spec.name)],
     )
     validate(project, touched)
-    for wanted in touched.configs:
-        config, seen = state.configs.get(wanted.name), known_configs.get(wanted.name, wanted)
-        if config is not None and config.spec.data not in (seen.data, wanted.data):
+    for desired in touched.configs:
+        config, seen = state.configs.get(desired.name), known_configs.get(desired.name, desired)
+        if config is not None and config.spec.data not in (seen.data, desired.data):
             raise FailedPrecondition(
-                f"config {wanted.name} has data that the file did not show: open the stack again, "
+                f"config {desired.name} has data that the file did not show: open the stack again, "
                 "or give this config another name"
             )
     removed = [spec.name for key, spec in before.services.items() if key not in after.services]
     return make_plan(touched, state, remove=removed, force=True)
 
 
-def merged(before: pb.ServiceSpec, after: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
-    """`present` with the differences between `before` and `after`."""
-    return from_docker(pb.ServiceSpec, changed(to_docker(before), to_docker(after), to_docker(present)))
+def merged(before: pb.ServiceSpec, after: pb.ServiceSpec, current: pb.ServiceSpec) -> pb.ServiceSpec:
+    """`current` with the differences between `before` and `after`."""
+    return from_docker(pb.ServiceSpec, changed(to_docker(before), to_docker(after), to_docker(current)))

@@ -71,10 +71,10 @@ class ServiceChange:
         """Whether more than credentials would change."""
         if self.current is None:
             return True
-        asked = deepcopy(self.spec)
-        asked.task_template.container_spec.ClearField("pull_auth")
-        fill_defaults(asked)
-        return asked != self.current.spec
+        requested = deepcopy(self.spec)
+        requested.task_template.container_spec.ClearField("pull_auth")
+        fill_defaults(requested)
+        return requested != self.current.spec
 
 
 @dataclass(frozen=True)
@@ -178,9 +178,9 @@ def _lasting_ids(state: State, payloads: Sequence[PayloadChange]) -> Ids:
     return ids
 
 
-def _completed(wanted: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec:
+def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec:
     """A copy with ids, and with what the cluster decides rather than the file."""
-    spec = deepcopy(wanted)
+    spec = deepcopy(desired)
     refer_by_id(spec, ids)
     current = state.services.get(spec.name)
     if current is not None:
@@ -191,8 +191,8 @@ def _completed(wanted: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec
 
 def _kept_networks(stack: Stack, state: State) -> Iterator[str]:
     for spec in stack.networks:
-        present = state.networks.get(spec.name)
-        if present is not None and (changed := differences(spec, present.spec)):
+        current = state.networks.get(spec.name)
+        if current is not None and (changed := differences(spec, current.spec)):
             words = ", ".join(_IN_FILES[name] for name in changed)
             yield (
                 f"network {spec.name} keeps its settings, although the file changes some ({words}): "

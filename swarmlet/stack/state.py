@@ -82,11 +82,11 @@ def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
     )
 
 
-async def _named(cluster: Cluster, noun: str, names: Set[str]) -> dict[str, Any]:
+async def _named(cluster: Cluster, kind: str, names: Set[str]) -> dict[str, Any]:
     """The secrets or configs with these names. One request, because each has the leader look at all."""
     if not names:
         return {}
-    listed = getattr(await cluster(f"list_{noun}"), noun)
+    listed = getattr(await cluster(f"list_{kind}"), kind)
     return _by_name(each for each in listed if each.spec.name in names)
 
 

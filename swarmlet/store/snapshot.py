@@ -46,7 +46,7 @@ def _records(objects: Iterable[StoredObject], operations: Iterable[tuple[str, in
 
 
 class Restoring:
-    """Tables that are built beside those in use. Implements `agreement.Restoring`.
+    """Tables that are built beside those in use. Implements `consensus.Restoring`.
 
     `take_up` exchanges their contents for those in use; `feature_level` is the highest that this manager
     accepts.

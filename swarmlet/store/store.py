@@ -23,7 +23,7 @@ from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
 from swarmlet.store.snapshot import Restoring, encoded_state
 from swarmlet.store.tables import REFERENCES, Tables, unwrap
-from swarmlet.store.time_slicer import Pacer
+from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.transaction import CHANGES_MAX, Unit
 from swarmlet.store.transaction import Transaction as Transaction  # for callers of `update` and `batch`
 from swarmlet.store.watch import Change, ChangeFilter, Listener, Watcher
@@ -62,7 +62,7 @@ class Store:
         self._now = now
         self._rng = rng
         self.applied_index = 0
-        self.pacer = Pacer()
+        self.pacer = TimeSlicer()
         """For long computations on this state."""
         self.transactions = 0
         """Committed for callers on this manager."""
@@ -328,7 +328,7 @@ class Store:
         return encoded_state(self.view.all_objects(), list(self._operations.items()))
 
     def begin_restore(self, index: int) -> Restoring:
-        """Implements `agreement.StateMachine`; at the end watchers are told to start over."""
+        """Implements `consensus.StateMachine`; at the end watchers are told to start over."""
 
         def take_up(tables: Tables, operations: dict[str, int]) -> None:
             self.view.exchange(tables)

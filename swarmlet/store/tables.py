@@ -197,7 +197,7 @@ class Tables:
                 "network": lambda n: [n.ingress.network.id] if n.HasField("ingress") else [],
                 "address": _addresses_of_node,
                 "share": lambda n: [(s.network_id, len(networks.addresses_of(s))) for s in n.shares],
-                "guest_network": lambda n: {guest.network_id for guest in n.description.guests},
+                "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
                 "share_network": lambda n: [s.network_id for s in n.shares],
             },

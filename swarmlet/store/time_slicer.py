@@ -17,7 +17,7 @@ SHARED_SECONDS = 0.003
 log = structlog.get_logger(__name__)
 
 
-class Pacer:
+class TimeSlicer:
     """Runs the long computations of all callers piece by piece, in the order of the calls.
 
     An event loop runs everything that is ready in one turn, be it ten controllers or a thousand sessions, and

@@ -13,7 +13,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.port_targets import routed_ports
 from swarmlet.store.tables import SlotKey, Table, Tables, slot_key
 
-WANTED_IN_SLOT_MAX = 2
+DESIRED_IN_SLOT_MAX = 2
 """A new task may start before the old one stops."""
 
 _ADDRESS_INDEXES = {"task": "address", "service": "virtual_ip", "node": "address"}
@@ -37,7 +37,7 @@ def violations(tables: Tables, last_index: int) -> Iterator[str]:
             yield f"the {name} index of {table.kind}s does not match its objects"
     yield from addresses_given_twice(fresh, _addresses(fresh))
     yield from ports_given_twice(fresh.services)
-    yield from overfull_slots(fresh, dict.fromkeys(map(slot_key, fresh.tasks)), WANTED_IN_SLOT_MAX)
+    yield from overfull_slots(fresh, dict.fromkeys(map(slot_key, fresh.tasks)), DESIRED_IN_SLOT_MAX)
 
 
 def _table_violations(table: Table[Any], last_index: int) -> Iterator[str]:
@@ -96,14 +96,14 @@ def ports_given_twice(services: Iterable[pb.Service]) -> Iterator[str]:
                 )
 
 
-def overfull_slots(tables: Tables, slots: Iterable[SlotKey], wanted_max: int) -> Iterator[str]:
-    """Slots in which more tasks are to run than `wanted_max`."""
+def overfull_slots(tables: Tables, slots: Iterable[SlotKey], desired_max: int) -> Iterator[str]:
+    """Slots in which more tasks are to run than `desired_max`."""
     for slot in slots:
-        wanted = [task.id for task in tables.tasks.find("slot", slot) if taskstate.is_wanted_up(task)]
-        if len(wanted) > wanted_max:
+        desired = [task.id for task in tables.tasks.find("slot", slot) if taskstate.is_desired_up(task)]
+        if len(desired) > desired_max:
             service_id, number, node_id = slot
             place = f"on node {node_id}" if node_id else f"in slot {number}"
-            yield f"{len(wanted)} tasks of service {service_id} should run {place}: {', '.join(wanted)}"
+            yield f"{len(desired)} tasks of service {service_id} should run {place}: {', '.join(desired)}"
 
 
 def loose_ends(tables: Tables) -> Iterator[str]:

@@ -64,8 +64,8 @@ class WatchOverflow(Exception):
 class Watcher:
     """One reader's queue; made by `Store.watching`, read by one task."""
 
-    def __init__(self, wanted: ChangeFilter | None) -> None:
-        self._wanted = wanted
+    def __init__(self, desired: ChangeFilter | None) -> None:
+        self._wanted = desired
         self._pending: list[Change] = []
         self._overflowed = False
         self._ready = asyncio.Event()

@@ -37,10 +37,10 @@ FOR_MANAGERS = frozenset({"/swarmlet.v1.RaftMembership", "/swarmlet.v1.Control"}
 """The services that only managers may call."""
 FOR_ALL_NODES = frozenset({"/swarmlet.v1.Dispatcher", "/swarmlet.v1.Certificates"})
 
-TELLS_REMOVED_NODES = "/swarmlet.v1.Dispatcher/Session"
+NOTIFIES_REMOVED_NODES = "/swarmlet.v1.Dispatcher/Session"
 """The method itself refuses removed nodes, from state that is sure to be complete: the node acts on it."""
 
-TELLS_DEMOTED_MANAGERS = "/swarmlet.v1.RaftMembership"
+NOTIFIES_DEMOTED_MANAGERS = "/swarmlet.v1.RaftMembership"
 """The same for demoted managers."""
 
 if TYPE_CHECKING:
@@ -148,11 +148,11 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     def _authorize(self, peer: Peer, method: str, for_managers: bool) -> None:
         if peer.cluster_id != self.cluster_id:
             raise PermissionDenied(f"node {peer.node_id} belongs to another swarm")
-        if method != TELLS_REMOVED_NODES and self.is_removed(peer):
+        if method != NOTIFIES_REMOVED_NODES and self.is_removed(peer):
             raise PermissionDenied(_removed(peer))
         if for_managers and peer.role != pb.NODE_ROLE_MANAGER:
             raise PermissionDenied(f"node {peer.node_id} ({role_name(peer.role)}) may not call {method}")
-        is_told_there = method.startswith(f"{TELLS_DEMOTED_MANAGERS}/")
+        is_told_there = method.startswith(f"{NOTIFIES_DEMOTED_MANAGERS}/")
         if for_managers and not is_told_there and self.is_demoted(peer):
             raise PermissionDenied(_demoted(peer))
 
@@ -215,13 +215,13 @@ def _refusing(method: str) -> _Handler:
 
 def _guarded(handler: _Handler, entered: _Entered) -> _Handler:
     """The same handler, run within `entered`."""
-    asked, answered = (
+    requested, answered = (
         "stream" if is_stream else "unary"
         for is_stream in (handler.request_streaming, handler.response_streaming)
     )
-    behaviour = getattr(handler, f"{asked}_{answered}")
+    behaviour = getattr(handler, f"{requested}_{answered}")
     guard = _guarded_stream if handler.response_streaming else _guarded_unary
-    make: Callable[..., _Handler] = getattr(grpc, f"{asked}_{answered}_rpc_method_handler")
+    make: Callable[..., _Handler] = getattr(grpc, f"{requested}_{answered}_rpc_method_handler")
     return make(guard(behaviour, entered), handler.request_deserializer, handler.response_serializer)
 
 

@@ -48,7 +48,7 @@ from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.transport.addresses import DEFAULT_PORT, join_address, plain_host, split_address
 from swarmlet.transport.tls import Acceptor, first_connected, rotating_server_context, strangers_context
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -122,10 +122,10 @@ class BootstrapServer:
         self._issue = issue
         self._failures = _FailureLimit()
         self._http: HttpServer | None = None
-        self._loading = Background()
+        self._loading = TaskSet()
         admit = admit or {}
         context = rotating_server_context(identity_source, list(admit))
-        self._acceptor = Acceptor(lambda: _Entrance(self._accept_stranger, admit), context)
+        self._acceptor = Acceptor(lambda: _AlpnRouter(self._accept_stranger, admit), context)
 
     async def start(self, host: str, port: int) -> int:
         """Listens on one more port, and returns it (useful for 0). Raises Unavailable when it is taken."""
@@ -162,13 +162,13 @@ class BootstrapServer:
             await _load_http()
         from swarmlet.transport.http import HttpServer
 
-        self._http = self._http or HttpServer(self._answer, timeout_seconds=_CONNECTION_SECONDS)
+        self._http = self._http or HttpServer(self._respond, timeout_seconds=_CONNECTION_SECONDS)
         return self._http
 
-    async def _answer(self, request: web.BaseRequest, body: bytes) -> Response:
+    async def _respond(self, request: web.BaseRequest, body: bytes) -> Response:
         """For a node without a certificate."""
         if (request.method, request.raw_path) == ("GET", ROOT_CERTIFICATE_PATH):
-            return _answer(pb.GetRootCertificateResponse(certificate_pem=self._roots()))
+            return _respond(pb.GetRootCertificateResponse(certificate_pem=self._roots()))
         if (request.method, request.raw_path) == ("POST", CERTIFICATE_PATH):
             return await self._certificate(body, plain_host(request.remote or ""))
         return _refusal(404, grpc.StatusCode.NOT_FOUND, "this port serves only joining nodes")
@@ -191,10 +191,10 @@ class BootstrapServer:
             trace = "".join(traceback.format_exception(error))
             log.error("join failed", peer=peer, trace=trace)
             return _refusal(500, grpc.StatusCode.INTERNAL, "internal error; see the manager's log")
-        return _answer(response)
+        return _respond(response)
 
 
-class _Entrance(asyncio.Protocol):
+class _AlpnRouter(asyncio.Protocol):
     """Passes each connection to the protocol that was agreed on in its handshake."""
 
     def __init__(self, joins: Callable[[asyncio.Transport], None], admit: Mapping[str, Admit]) -> None:
@@ -432,7 +432,7 @@ def _request_in(body: bytes) -> pb.IssueCertificateRequest:
         raise InvalidArgument("the request is not an IssueCertificateRequest") from error
 
 
-def _answer(message: pb.GetRootCertificateResponse | pb.IssueCertificateResponse) -> Response:
+def _respond(message: pb.GetRootCertificateResponse | pb.IssueCertificateResponse) -> Response:
     return 200, {"Content-Type": _CONTENT_TYPE}, message.SerializeToString()
 
 

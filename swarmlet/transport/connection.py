@@ -6,7 +6,7 @@ import asyncio
 from typing import cast
 
 
-class _Nowhere(asyncio.Transport):
+class _NullTransport(asyncio.Transport):
     """Where a connection leads that has not been made yet: as one that has ended."""
 
     def is_closing(self) -> bool:
@@ -19,7 +19,7 @@ class _Nowhere(asyncio.Transport):
 
 
 class Connection(asyncio.Protocol):
-    _transport: asyncio.Transport = _Nowhere()
+    _transport: asyncio.Transport = _NullTransport()
 
     @property
     def is_open(self) -> bool:

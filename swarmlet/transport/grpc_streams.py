@@ -44,7 +44,7 @@ async def _write_all(call: Any, messages: AsyncIterator[Any]) -> None:
     await call.done_writing()
 
 
-class End:
+class CallStatus:
     """With what the other side ends a call that is still written to.
 
     gRPC puts the failure of a write that comes later in its place, or tells of that failure first.

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import aiohttp
 from aiohttp import web
 
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 BODY_BYTES_MAX = 64 * 1024
 
@@ -38,7 +38,7 @@ class HttpServer:
         self._timeout_seconds = timeout_seconds
         self._body_bytes_max = body_bytes_max
         self._server = web.Server(self._handle)
-        self._handling = Background()
+        self._handling = TaskSet()
 
     def protocol(self) -> asyncio.Protocol:
         return _Connection(self._server, self._timeout_seconds)

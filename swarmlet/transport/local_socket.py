@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 FAILURE_SUFFIX = ".failure"
 RESTARTING_SUFFIX = ".restarting"
 """Of a file beside the socket whose time says since when a daemon is expected there."""
-RESTARTING_SECONDS_MAX = 30.0
+RESTARTING_TIMEOUT_SECONDS = 30.0
 """How long clients wait for a daemon that has ended."""
 
 

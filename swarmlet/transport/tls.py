@@ -19,7 +19,7 @@ import structlog
 
 from swarmlet.ca.identity import Identity
 from swarmlet.transport.addresses import plain_host
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 HANDSHAKE_SECONDS = 5.0
 """The time limit for a handshake, after which a silent client is disconnected."""
@@ -114,7 +114,7 @@ class Acceptor:
         self._protocol = protocol
         self._context = context
         self._listening: list[socket.socket] = []
-        self._background = Background()
+        self._background = TaskSet()
 
     async def start(self, host: str, port: int) -> int:
         """Listens on one more port, and returns it (useful when 0 was requested). Raises OSError."""

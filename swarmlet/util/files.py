@@ -85,7 +85,7 @@ def pwrite_all(fd: int, data: bytes, position: int) -> None:
         view, position = view[written:], position + written
 
 
-class AsideFile:
+class AtomicFile:
     """A new version of a file, written beside the old one over many calls.
 
     Every call may raise OSError; the old file is then unchanged. Only after a failed `take_place` may a crash

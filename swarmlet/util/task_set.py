@@ -47,7 +47,7 @@ async def to_the_end(work: Coroutine[Any, Any, T]) -> T:
         raise
 
 
-class Background:
+class TaskSet:
     """Keeps the tasks that are at work; asyncio alone would let them be collected as garbage."""
 
     def __init__(self) -> None:

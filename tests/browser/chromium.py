@@ -18,8 +18,8 @@ from typing import Any
 import aiohttp
 
 PROGRAM = shutil.which("chromium") or shutil.which("google-chrome") or ""
-START_SECONDS_MAX = 60.0
-WAIT_SECONDS_MAX = 45.0
+START_TIMEOUT_SECONDS = 60.0
+WAIT_TIMEOUT_SECONDS = 45.0
 _FLAGS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
     # Nothing of its own to ask of anybody.
@@ -48,27 +48,27 @@ class Browser:
 
     async def listen(self) -> None:
         async for message in self._socket:
-            said = json.loads(message.data)
-            if "id" in said:
-                answer = self._answers.pop(said["id"])
-                if answer.done():
+            output = json.loads(message.data)
+            if "id" in output:
+                response = self._answers.pop(output["id"])
+                if response.done():
                     continue
-                if "error" in said:
-                    answer.set_exception(AssertionError(f"Chromium refuses: {said['error']}"))
+                if "error" in output:
+                    response.set_exception(AssertionError(f"Chromium refuses: {output['error']}"))
                 else:
-                    answer.set_result(said["result"])
-            elif said.get("sessionId") in self._pages:
-                self._pages[said["sessionId"]].hear(said["method"], said["params"])
+                    response.set_result(output["result"])
+            elif output.get("sessionId") in self._pages:
+                self._pages[output["sessionId"]].hear(output["method"], output["params"])
 
     async def call(self, method: str, session: str = "", **params: Any) -> Any:
         self._number += 1
-        answer = self._answers[self._number] = asyncio.get_running_loop().create_future()
+        response = self._answers[self._number] = asyncio.get_running_loop().create_future()
         message: dict[str, Any] = {"id": self._number, "method": method, "params": params}
         if session:
             message["sessionId"] = session
         await self._socket.send_json(message)
-        async with asyncio.timeout(START_SECONDS_MAX):
-            return await answer
+        async with asyncio.timeout(START_TIMEOUT_SECONDS):
+            return await response
 
     async def page(self, *, width: int = 1400, height: int = 900, theme: str = "light") -> Page:
         target = (await self.call("Target.createTarget", url="about:blank"))["targetId"]
@@ -139,13 +139,13 @@ class Page:
 
     async def run(self, script: str) -> Any:
         """The value of an expression, awaited."""
-        answer = await self.call(
+        response = await self.call(
             "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True, userGesture=True
         )
-        assert "exceptionDetails" not in answer, f"{script}: {answer['exceptionDetails']}"
-        return answer["result"].get("value")
+        assert "exceptionDetails" not in response, f"{script}: {response['exceptionDetails']}"
+        return response["result"].get("value")
 
-    async def until(self, script: str, *, seconds: float = WAIT_SECONDS_MAX) -> Any:
+    async def until(self, script: str, *, seconds: float = WAIT_TIMEOUT_SECONDS) -> Any:
         """Waits, drawn frame by drawn frame, for the expression to be true; returns its value."""
         deadline = time.monotonic() + seconds
         while True:
@@ -163,7 +163,7 @@ class Page:
                 raise AssertionError(f"never true: {script}\n{self.errors}\n{text}")
             await asyncio.sleep(0.02)
 
-    async def sees(self, text: str, *, seconds: float = WAIT_SECONDS_MAX) -> None:
+    async def sees(self, text: str, *, seconds: float = WAIT_TIMEOUT_SECONDS) -> None:
         await self.until(f"document.body?.innerText.includes({json.dumps(text)})", seconds=seconds)
 
     async def click(self, name: str, *, within: str = "body") -> None:
@@ -241,7 +241,7 @@ async def a_browser() -> AsyncIterator[Browser]:
 
 
 async def _debugging_address(file: Path, process: asyncio.subprocess.Process) -> str:
-    deadline = time.monotonic() + START_SECONDS_MAX
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while not file.exists() or "\n" not in file.read_text():
         assert process.returncode is None, "Chromium ended"
         assert time.monotonic() < deadline, "Chromium does not start"

@@ -17,13 +17,11 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
-from swarmlet.dashboard import auth as doorkeeper
-from swarmlet.dashboard import feed
-from swarmlet.dashboard import websocket as tab
-from tests.browser.chromium import WAIT_SECONDS_MAX, Browser, Page
+from swarmlet.dashboard import auth, feed, websocket
+from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
 from tests.browser.conftest import following
 from tests.builders import a_cluster, a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, FakeAgreement, make_desk, scaled, updated
+from tests.unit.control.fakes import Desk, FakeConsensus, make_desk, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
 
 OPERATOR = pb.AccessToken(name="ann", role=pb.ACCESS_ROLE_OPERATOR)
@@ -33,16 +31,16 @@ SERVICE = a_service("web", replicas=0)
 def visiting(
     browser: Browser, pages: Pages, access: pb.AccessToken = OPERATOR
 ) -> AbstractAsyncContextManager[Page]:
-    return following(browser, f"{pages.origin}/login#{pages.doorkeeper.link(access)}")
+    return following(browser, f"{pages.origin}/login#{pages.authenticator.link(access)}")
 
 
 def a_desk(*names: str) -> Desk:
     """Managers at 127.0.0.2 and what follows."""
-    agreement = FakeAgreement(names[0], names)
+    consensus = FakeConsensus(names[0], names)
     nodes = [a_node(name, id=name, role=pb.NODE_ROLE_MANAGER) for name in names]
-    for number, member in enumerate(agreement.members, 2):
+    for number, member in enumerate(consensus.members, 2):
         member.address = f"127.0.0.{number}:2377"
-    return make_desk(a_cluster(), SERVICE, *nodes, agreement=agreement)
+    return make_desk(a_cluster(), SERVICE, *nodes, consensus=consensus)
 
 
 async def test_a_page_goes_on_with_another_manager_once_nobody_writes_in_it(browser: Browser) -> None:
@@ -94,7 +92,7 @@ async def test_a_browser_that_slept_for_an_hour_shows_what_is_now(
         # After as long a connection may only seem to stand.
         before = set(pages.tabs)
         await page.run("{ const now = Date.now; Date.now = () => now() + 3_600_000; }")
-        for _ in range(int(10 * WAIT_SECONDS_MAX)):
+        for _ in range(int(10 * WAIT_TIMEOUT_SECONDS)):
             if pages.tabs and not before & pages.tabs:
                 break
             await asyncio.sleep(0.1)
@@ -105,15 +103,15 @@ async def test_a_browser_that_slept_for_an_hour_shows_what_is_now(
 async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_out(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tab, "_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(websocket, "_CHECK_SECONDS", 0.1)
     desk = a_desk("one")
     token = pb.AccessToken(name="joe", digest=hashlib.sha256(b"a secret").digest())
     await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
     async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
         await page.sees("ann, operator")
         with monkeypatch.context() as later:
-            later.setattr(time, "monotonic", lambda now=time.monotonic: now() + doorkeeper.SESSION_SECONDS)
-            later.setattr(time, "time", lambda now=time.time: now() + doorkeeper.SESSION_SECONDS)
+            later.setattr(time, "monotonic", lambda now=time.monotonic: now() + auth.SESSION_SECONDS)
+            later.setattr(time, "time", lambda now=time.time: now() + auth.SESSION_SECONDS)
             await page.sees("Or use an access token")
 
         await page.click("Or use an access token")

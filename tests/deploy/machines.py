@@ -78,8 +78,8 @@ class Machines:
     def _until_ready(self, name: str) -> None:
         deadline = time.monotonic() + self.boot_seconds_max
         while True:
-            with suppress(OSError), socket.create_connection((self.address(name), 22), 1.0) as door:
-                if door.recv(4) == b"SSH-":
+            with suppress(OSError), socket.create_connection((self.address(name), 22), 1.0) as listener:
+                if listener.recv(4) == b"SSH-":
                     return
             log = self.directory / name / self.log
             assert self._running[name].poll() is None and time.monotonic() < deadline, log.read_text()

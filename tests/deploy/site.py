@@ -93,14 +93,14 @@ class Site:
 
     def read(self, node: str, place: str) -> str:
         """What is at PORT/PATH of a node."""
-        with urllib.request.urlopen(f"http://{self.machines.address(node)}:{place}") as answer:
-            return str(answer.read(), "utf-8")
+        with urllib.request.urlopen(f"http://{self.machines.address(node)}:{place}") as response:
+            return str(response.read(), "utf-8")
 
-    def nodes(self, asked: str) -> set[str]:
+    def nodes(self, requested: str) -> set[str]:
         template = (
             "{{.Hostname}} {{.Status}} {{.Availability}} {{if .ManagerStatus}}manager{{else}}worker{{end}}"
         )
-        return set(self.swarmlet(asked, "node", "ls", "--format", template).splitlines())
+        return set(self.swarmlet(requested, "node", "ls", "--format", template).splitlines())
 
     def containers(self, node: str) -> set[str]:
         return set(self.machines.run(node, "docker", "ps", "--quiet", "--no-trunc").split())
@@ -114,9 +114,9 @@ def until(true: Callable[[], bool], what: str, *, timeout: float = 60.0, pause: 
         time.sleep(pause)
 
 
-def changes(said: str) -> dict[str, int]:
+def changes(output: str) -> dict[str, int]:
     """What a playbook's run changed, by host."""
-    return {name: int(count) for name, count in re.findall(r"(?m)^(\S+) +: ok=\d+ +changed=(\d+)", said)}
+    return {name: int(count) for name, count in re.findall(r"(?m)^(\S+) +: ok=\d+ +changed=(\d+)", output)}
 
 
 @contextmanager

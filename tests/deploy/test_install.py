@@ -64,10 +64,10 @@ def test_nothing_changes_if_a_check_fails_or_in_a_dry_run(host):
     assert re.search(r"Start the engine.*\nNothing was changed", host.refusal(INSTALL))
     host.sh("systemctl enable --now docker; docker import - web:1", stdin=root_file_system())
 
-    said = host.sh(f"{PROGRAM} system install --dry-run")
+    output = host.sh(f"{PROGRAM} system install --dry-run")
 
-    assert "Would write /etc/sysctl.d/60-swarmlet.conf\n" in said
-    assert said.endswith("Would start the daemon")
+    assert "Would write /etc/sysctl.d/60-swarmlet.conf\n" in output
+    assert output.endswith("Would start the daemon")
     assert host.sh(TRACES) == host.traces
 
 

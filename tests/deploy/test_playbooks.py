@@ -21,7 +21,7 @@ from tests.deploy.wheels import build_wheel
 MANAGERS, WORKERS = ("node1", "node2", "node3"), ("node4",)
 NODES = (*MANAGERS, *WORKERS)
 WHOLE = {*(f"{name} Ready Active manager" for name in MANAGERS), "node4 Ready Active worker"}
-REQUEST_SECONDS_MAX = 10.0
+REQUEST_TIMEOUT_SECONDS = 10.0
 
 pytestmark = [pytest.mark.deploy, pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -31,13 +31,13 @@ def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
     """Asks port 8080 of all addresses, again and again; every answer must come. Gives their number."""
     ended = threading.Event()
     failures: list[str] = []
-    answers = [0]
+    responses = [0]
 
     def ask(address: str) -> None:
         while not ended.wait(0.05):
             try:
-                with urllib.request.urlopen(f"http://{address}:8080/passwd", timeout=REQUEST_SECONDS_MAX):
-                    answers[0] += 1
+                with urllib.request.urlopen(f"http://{address}:8080/passwd", timeout=REQUEST_TIMEOUT_SECONDS):
+                    responses[0] += 1
             except OSError as error:
                 failures.append(f"{address}: {error}")
 
@@ -45,7 +45,7 @@ def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
     for thread in threads:
         thread.start()
     try:
-        yield lambda: answers[0]
+        yield lambda: responses[0]
     finally:
         ended.set()
         for thread in threads:
@@ -80,10 +80,10 @@ def test_a_dry_run_on_bare_hosts_changes_nothing(site: Site, at_first: dict[str,
 
 
 def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: Site) -> None:
-    said = site.play("site", "--extra-vars", f"swarmlet_version={__version__}")
+    output = site.play("site", "--extra-vars", f"swarmlet_version={__version__}")
 
     assert site.nodes("node2") == WHOLE
-    assert "SWMTKN" not in said
+    assert "SWMTKN" not in output
     assert site.swarmlet("node1", "node", "inspect", "-f", "{{.Spec.Labels.rack}}", "node3").strip() == "3"
 
 
@@ -114,9 +114,9 @@ def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
 
 
 def test_an_upgrade_of_all_nodes_loses_no_request(site: Site) -> None:
-    with asking([site.machines.address(name) for name in NODES]) as answers:
+    with asking([site.machines.address(name) for name in NODES]) as responses:
         site.play("upgrade")
-        assert answers() > 100
+        assert responses() > 100
 
     releases = {site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() for name in NODES}
     assert len(releases) == 1 and re.fullmatch(

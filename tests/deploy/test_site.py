@@ -18,14 +18,14 @@ FIREWALLS = {
     "node2": "systemctl unmask firewalld && systemctl start dbus firewalld && "
     "firewall-cmd --add-port=9323/tcp && firewall-cmd --runtime-to-permanent",
 }
-CONNECT_SECONDS_MAX = 1.0
+CONNECT_TIMEOUT_SECONDS = 1.0
 
 
 def is_open_to_strangers(site: Site, name: str) -> bool:
     """Whether this machine, which is no node, reaches what nodes have for each other."""
     with (
         suppress(OSError),
-        socket.create_connection((site.machines.address(name), 2377), CONNECT_SECONDS_MAX),
+        socket.create_connection((site.machines.address(name), 2377), CONNECT_TIMEOUT_SECONDS),
     ):
         return True
     return False
@@ -46,7 +46,7 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: lis
     with bare_site(["node1"], workers) as site:
         for name in site.names:
             site.machines.run(name, "sh", "-c", FIREWALLS[name])
-        said = site.play("site")
+        output = site.play("site")
         nodes = site.nodes("node1")
         exposed = [name for name in site.names if is_open_to_strangers(site, name)]
         site.serve(replicas=2)
@@ -63,7 +63,7 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: lis
     members = {"node1 Ready Active manager", *(f"{name} Ready Active worker" for name in workers)}
     assert nodes == after == members
     assert exposed == []
-    assert "SWMTKN" not in said
+    assert "SWMTKN" not in output
     assert all(served)
     assert after_reading == before + 1
     assert changes(again) == dict.fromkeys(site.names, 0)

@@ -22,13 +22,13 @@ from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.cli.client import Address
 from swarmlet.cli.errors import CliError
 from swarmlet.lab import cluster, layout
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
-from tests import cli_runner as typed
+from tests import cli_runner
 
 T = TypeVar("T")
 
-COMMAND_SECONDS_MAX = 90.0
+COMMAND_TIMEOUT_SECONDS = 90.0
 SLEEPER = ("none", "sleep", "3600")
 _WEB = Path(__file__).parents[2] / "swarmlet" / "lab" / "web.py"
 
@@ -56,17 +56,17 @@ class Commands:
         stdin: str = "",
         fails: bool = False,
         errors: bool = False,
-        timeout: float = COMMAND_SECONDS_MAX,
+        timeout: float = COMMAND_TIMEOUT_SECONDS,
     ) -> str:
         """What the command wrote: to standard output, or with `fails` or `errors` all that it said."""
         host = self.host if not node else f"unix://{self.directory / node / 'swarmlet.sock'}"
         environment = {**os.environ, "SWARMLET_LAB_DIR": str(self.directory), "SWARMLET_HOST": host}
-        done = typed.run(words, environment=environment, stdin=stdin, timeout=timeout)
-        said = f"swarmlet {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
+        done = cli_runner.run(words, environment=environment, stdin=stdin, timeout=timeout)
+        output = f"swarmlet {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
         if done.returncode != 0 and not fails and "The swarm does not have a leader" in done.stderr:
-            raise NoLeader(said)
-        assert (done.returncode != 0) == fails, said
-        assert "Traceback" not in done.stderr, said
+            raise NoLeader(output)
+        assert (done.returncode != 0) == fails, output
+        assert "Traceback" not in done.stderr, output
         return done.stdout + done.stderr if fails or errors else done.stdout
 
     def lab(self, *words: str, fails: bool = False) -> str:
@@ -131,7 +131,7 @@ class Commands:
             *(words or SLEEPER),
         )
 
-    def until(self, answer: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
+    def until(self, response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
         """The first answer that is true: what only other processes know announces itself by no event here.
 
         Use it instead of asking again, which may have another answer a moment later.
@@ -141,9 +141,9 @@ class Commands:
         deadline = time.monotonic() + timeout
         while True:
             refusal: Exception | None = None
-            asked = time.monotonic()
+            requested = time.monotonic()
             try:
-                if found := answer():
+                if found := response():
                     return found
             except CallFailed as error:
                 if error.code() is not StatusCode.UNAVAILABLE:
@@ -153,7 +153,7 @@ class Commands:
                 refusal = error
             if time.monotonic() > deadline:
                 raise AssertionError(f"after {timeout:.0f} s still not: {what}") from refusal
-            time.sleep(max(0.1, min(1.0, 2 * (time.monotonic() - asked))))
+            time.sleep(max(0.1, min(1.0, 2 * (time.monotonic() - requested))))
 
 
 def _is_well(node: pb.Node) -> bool:
@@ -298,7 +298,7 @@ class Daemons:
     def stop(self, name: str) -> int:
         """Stops the daemon in order; returns its exit status."""
         self._by_name[name].terminate()
-        return self._by_name[name].wait(COMMAND_SECONDS_MAX)
+        return self._by_name[name].wait(COMMAND_TIMEOUT_SECONDS)
 
     def log(self, name: str) -> str:
         """What the daemon that was killed last had written."""
@@ -314,5 +314,5 @@ class Daemons:
                 process.stderr.close()
             process.wait()
         for node in self.nodes.values():
-            memory_notes.remove_all(node.state_dir)
+            tmpfs_owner.remove_all(node.state_dir)
         cluster.clear(self.directory)

@@ -19,16 +19,16 @@ NAME = "name-that-nobody-may-read"
 
 def test_a_manager_that_was_killed_waits_for_the_unlock_key_and_goes_on(daemons: Daemons) -> None:
     node = daemons.ready("manager1")
-    said = node.swarmlet("swarm", "init", "--autolock")
+    output = node.swarmlet("swarm", "init", "--autolock")
     key = unlock_key(node)
-    assert f"    {key}\n" in said
-    assert "run the `swarmlet swarm unlock`\ncommand and provide the following key" in said
+    assert f"    {key}\n" in output
+    assert "run the `swarmlet swarm unlock`\ncommand and provide the following key" in output
     node.create("lasting")
     node.swarmlet("service", "create", "-d", "--replicas", "0", "--name", NAME, "none", "true")
     before = [task["ID"] for task in node.tasks("lasting")]
     sleeping = sleepers(daemons)
 
-    told = stop(daemons, "manager1")
+    reported = stop(daemons, "manager1")
     assert LOCKED in check(node, daemons, "\n", fails=True)
     assert "invalid key provided" in check(node, daemons, f"{WRONG}\n", fails=True)
     assert "error" not in check(node, daemons, f"{key}\n")
@@ -52,8 +52,8 @@ def test_a_manager_that_was_killed_waits_for_the_unlock_key_and_goes_on(daemons:
         ("system", "backup", "--insecure", str(daemons.directory / "backup")),
     ):
         assert LOCKED in node.swarmlet(*words, fails=True), words
-    said = node.swarmlet("swarm", "unlock", stdin=f"{WRONG}\n", fails=True)
-    assert "swarm could not be unlocked: invalid key provided" in said
+    output = node.swarmlet("swarm", "unlock", stdin=f"{WRONG}\n", fails=True)
+    assert "swarm could not be unlocked: invalid key provided" in output
     assert sleepers(daemons) == sleeping
     node.swarmlet("swarm", "unlock", stdin=f"{key}\n")
 
@@ -62,10 +62,10 @@ def test_a_manager_that_was_killed_waits_for_the_unlock_key_and_goes_on(daemons:
     node.until(lambda: [task["ID"] for task in node.tasks("lasting")] == before, "the same task")
     assert sleepers(daemons) == sleeping
     hidden = [key, key.removeprefix("SWMKEY-1-"), NAME, *tokens(node)]
-    told += stop(daemons, "manager1")
+    reported += stop(daemons, "manager1")
     for path in daemons.nodes["manager1"].directory.rglob("*"):
-        told += path.read_bytes() if path.is_file() else b""
-    assert not [text for text in hidden if text.encode() in told]
+        reported += path.read_bytes() if path.is_file() else b""
+    assert not [text for text in hidden if text.encode() in reported]
 
 
 def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_new_one(
@@ -79,12 +79,12 @@ def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_
     old = unlock_key(first)
     stop(daemons, "manager3")
 
-    said = first.swarmlet("swarm", "unlock-key", "--rotate")
+    output = first.swarmlet("swarm", "unlock-key", "--rotate")
 
     new = unlock_key(first)
     assert new != old
-    assert said.startswith("Successfully rotated manager unlock key.\n\n")
-    assert f"    {new}\n" in said
+    assert output.startswith("Successfully rotated manager unlock key.\n\n")
+    assert f"    {new}\n" in output
     daemons.ready("manager3")
     assert "invalid key" in third.swarmlet("swarm", "unlock", stdin=f"{new}\n", fails=True)
     before = keys_of(daemons, "manager3")
@@ -101,9 +101,9 @@ def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_
     stop(daemons, "manager2")
     daemons.ready("manager2")
     second.until(lambda: "manager3" in second.swarmlet("node", "ls"), "manager2 back by itself")
-    said = first.swarmlet("swarm", "update", "--autolock=true")
-    assert said.startswith("Swarm updated.\nTo unlock a swarm manager after it restarts")
-    assert unlock_key(first) in said
+    output = first.swarmlet("swarm", "update", "--autolock=true")
+    assert output.startswith("Swarm updated.\nTo unlock a swarm manager after it restarts")
+    assert unlock_key(first) in output
     first.until(lambda: all(is_sealed(daemons, name) for name in daemons.nodes), "all managers locked")
 
 
@@ -134,8 +134,8 @@ def test_a_backup_is_opened_by_the_unlock_key_of_its_day(daemons: Daemons, tmp_p
     new.write_text(unlock_key(node))
     node.swarmlet("swarm", "leave", "--force")
 
-    said = node.swarmlet("system", "restore", "--unlock-key-file", str(new), str(backup), fails=True)
-    assert "wrong unlock key" in said
+    output = node.swarmlet("system", "restore", "--unlock-key-file", str(new), str(backup), fails=True)
+    assert "wrong unlock key" in output
     node.swarmlet("system", "restore", "--unlock-key-file", str(old), str(backup))
 
     assert NAME.encode() not in backup.read_bytes()
@@ -147,9 +147,9 @@ def test_a_backup_is_opened_by_the_unlock_key_of_its_day(daemons: Daemons, tmp_p
 def test_outside_of_a_swarm_there_is_nothing_to_unlock(daemons: Daemons, words: tuple[str, ...]) -> None:
     node = daemons.ready("manager1")
 
-    said = node.swarmlet("swarm", *words, fails=True)
+    output = node.swarmlet("swarm", *words, fails=True)
 
-    assert "not part of a swarm" in said or "not a swarm manager" in said
+    assert "not part of a swarm" in output or "not a swarm manager" in output
 
 
 # ---- helpers

@@ -16,8 +16,8 @@ from tests.torture.disks import Disk, DiskMissing, place
 def init(commands: Commands) -> tuple[str, str, str]:
     """Makes a swarm; its worker token, manager token and join address."""
     commands.swarmlet("swarm", "init")
-    said = commands.swarmlet("swarm", "join-token", "worker")
-    address = said.split()[-1]
+    output = commands.swarmlet("swarm", "join-token", "worker")
+    address = output.split()[-1]
     worker = commands.swarmlet("swarm", "join-token", "-q", "worker").strip()
     manager = commands.swarmlet("swarm", "join-token", "-q", "manager").strip()
     return worker, manager, address
@@ -32,10 +32,10 @@ def test_a_join_with_a_wrong_token_is_refused_and_the_right_one_still_works(daem
     head, _, secret = manager.rpartition("-")
     wrong = f"{head}-{secret[::-1]}"
 
-    said = second.swarmlet("swarm", "join", "--token", wrong, address, fails=True)
+    output = second.swarmlet("swarm", "join", "--token", wrong, address, fails=True)
 
-    assert "token" in said
-    assert secret not in said
+    assert "token" in output
+    assert secret not in output
     second.swarmlet("swarm", "join", "--token", manager, address)
     assert len(first.rows("node", "ls")) == 2
 
@@ -45,9 +45,9 @@ def test_a_token_of_another_cluster_is_refused_before_it_is_sent(daemons: Daemon
     _, _, address = init(first)
     _, foreign, _ = init(second)
 
-    said = third.swarmlet("swarm", "join", "--token", foreign, address, fails=True)
+    output = third.swarmlet("swarm", "join", "--token", foreign, address, fails=True)
 
-    assert said.strip()
+    assert output.strip()
     assert len(first.rows("node", "ls")) == 1
 
 
@@ -55,9 +55,9 @@ def test_a_worker_token_makes_a_worker_that_manages_nothing(daemons: Daemons) ->
     first, second = daemons.ready("manager1"), daemons.ready("manager2")
     worker, _, address = init(first)
 
-    said = second.swarmlet("swarm", "join", "--token", worker, address)
+    output = second.swarmlet("swarm", "join", "--token", worker, address)
 
-    assert "as a worker" in said
+    assert "as a worker" in output
     assert "manager" in second.swarmlet("node", "ls", fails=True)
 
 
@@ -66,17 +66,17 @@ def test_a_rotated_token_no_longer_works(daemons: Daemons) -> None:
     _, manager, address = init(first)
     first.swarmlet("swarm", "join-token", "--rotate", "-q", "manager")
 
-    said = second.swarmlet("swarm", "join", "--token", manager, address, fails=True)
+    output = second.swarmlet("swarm", "join", "--token", manager, address, fails=True)
 
-    assert "token" in said
+    assert "token" in output
 
 
 def test_text_that_is_no_token_is_called_so(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
 
-    said = commands.swarmlet("swarm", "join", "--token", "hello", "127.0.0.1:2377", fails=True)
+    output = commands.swarmlet("swarm", "join", "--token", "hello", "127.0.0.1:2377", fails=True)
 
-    assert "token" in said
+    assert "token" in output
 
 
 def test_a_join_to_an_address_that_does_not_answer_says_so_and_leaves_the_node_free(daemons: Daemons) -> None:
@@ -84,9 +84,9 @@ def test_a_join_to_an_address_that_does_not_answer_says_so_and_leaves_the_node_f
     _, manager, _ = init(first)
     nobody = f"{daemons.nodes['manager3'].address}:2377"
 
-    said = second.swarmlet("swarm", "join", "--token", manager, nobody, fails=True)
+    output = second.swarmlet("swarm", "join", "--token", manager, nobody, fails=True)
 
-    assert nobody.partition(":")[0] in said
+    assert nobody.partition(":")[0] in output
     second.swarmlet("swarm", "init")
 
 
@@ -103,9 +103,9 @@ def test_a_node_joins_only_one_swarm(daemons: Daemons) -> None:
 def test_commands_of_a_swarm_outside_of_one_say_what_to_do(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
 
-    said = commands.swarmlet("service", "ls", fails=True)
+    output = commands.swarmlet("service", "ls", fails=True)
 
-    assert "swarm init" in said and "swarm join" in said
+    assert "swarm init" in output and "swarm join" in output
 
 
 def test_an_address_that_others_may_have_for_this_node_is_doubted_and_works_here(daemons: Daemons) -> None:
@@ -113,9 +113,9 @@ def test_an_address_that_others_may_have_for_this_node_is_doubted_and_works_here
     commands = daemons.ready("manager1")
     elsewhere = daemons.nodes["manager2"].address
 
-    said = commands.swarmlet("swarm", "init", "--advertise-addr", elsewhere, errors=True)
+    output = commands.swarmlet("swarm", "init", "--advertise-addr", elsewhere, errors=True)
 
-    assert f"WARNING: this node cannot reach itself at {elsewhere}:2377" in said
+    assert f"WARNING: this node cannot reach itself at {elsewhere}:2377" in output
     commands.create("web")
     assert [node["Status"] for node in commands.rows("node", "ls")] == ["Ready"]
 
@@ -128,9 +128,9 @@ def test_two_daemons_on_one_state_directory(daemons: Daemons) -> None:
 
     second = daemons.start("manager2", state_of="manager1")
 
-    _, said = second.communicate(timeout=60)
+    _, output = second.communicate(timeout=60)
     assert second.returncode != 0
-    assert "in use by another swarmlet daemon" in said
+    assert "in use by another swarmlet daemon" in output
     first.swarmlet("swarm", "init")
 
 
@@ -139,9 +139,9 @@ def test_two_daemons_on_one_socket(daemons: Daemons) -> None:
 
     second = daemons.start("manager2", socket=daemons.nodes["manager1"].socket)
 
-    _, said = second.communicate(timeout=60)
+    _, output = second.communicate(timeout=60)
     assert second.returncode != 0
-    assert "another swarmlet daemon answers" in said
+    assert "another swarmlet daemon answers" in output
     first.swarmlet("swarm", "init")
 
 
@@ -150,9 +150,9 @@ def test_a_taken_cluster_port_is_told_by_init_and_the_daemon_lives(daemons: Daem
     address = daemons.nodes["manager1"].address
 
     with socket.create_server((address, 2377)):
-        said = commands.swarmlet("swarm", "init", fails=True)
+        output = commands.swarmlet("swarm", "init", fails=True)
 
-    assert f"{address}:2377" in said
+    assert f"{address}:2377" in output
     commands.swarmlet("swarm", "init")
 
 
@@ -163,10 +163,10 @@ def test_a_damaged_membership_file_stops_the_daemon_with_its_name(daemons: Daemo
 
     process = daemons.start("manager1")
 
-    _, said = process.communicate(timeout=60)
+    _, output = process.communicate(timeout=60)
     assert process.returncode != 0
-    assert str(path) in said and "damaged" in said
-    assert "Traceback" not in said
+    assert str(path) in output and "damaged" in output
+    assert "Traceback" not in output
     host = daemons.nodes["manager1"].host
     assert str(path) in Commands(daemons.directory, host=host).swarmlet("node", "ls", fails=True)
 
@@ -185,9 +185,9 @@ def test_a_manager_that_its_full_disk_ended_is_told_by_the_next_command(daemons:
                 spec = pb.ConfigSpec(name=f"large{number}", data=bytes(900_000))
                 control.CreateConfig(pb.CreateConfigRequest(operation_id=spec.name, spec=spec))
 
-        said = commands.swarmlet("node", "ls", fails=True)
+        output = commands.swarmlet("node", "ls", fails=True)
 
-        assert f"cannot write its log: No space left on device ({node.state_dir})" in said
+        assert f"cannot write its log: No space left on device ({node.state_dir})" in output
     except DiskMissing as reason:
         pytest.skip(str(reason))
     finally:
@@ -210,10 +210,10 @@ def test_a_damaged_log_stops_the_daemon_loudly(daemons: Daemons) -> None:
 
     process = daemons.start("manager1")
 
-    _, said = process.communicate(timeout=60)
+    _, output = process.communicate(timeout=60)
     assert process.returncode != 0
-    assert str(daemons.directory) in said
-    assert "Traceback" not in said
+    assert str(daemons.directory) in output
+    assert "Traceback" not in output
 
 
 def test_a_state_directory_that_cannot_be_written_is_named(daemons: Daemons) -> None:
@@ -222,9 +222,9 @@ def test_a_state_directory_that_cannot_be_written_is_named(daemons: Daemons) -> 
 
     process = daemons.start("manager1")
 
-    _, said = process.communicate(timeout=60)
+    _, output = process.communicate(timeout=60)
     assert process.returncode != 0
-    assert str(daemons.nodes["manager1"].state_dir) in said
+    assert str(daemons.nodes["manager1"].state_dir) in output
 
 
 def test_a_command_without_a_daemon_says_that_there_is_none(daemons: Daemons) -> None:
@@ -268,11 +268,11 @@ def test_a_constraint_that_no_node_meets_is_told_in_service_ps(calm: Commands) -
 def test_a_published_port_is_given_only_once(calm: Commands) -> None:
     calm.create("first", "--publish", "18090:80", "x", "sleep", "100")
 
-    said = calm.swarmlet(
+    output = calm.swarmlet(
         "service", "create", "--name", "second", "--publish", "18090:80", "x", "sleep", "100", fails=True
     )
 
-    assert "18090" in said
+    assert "18090" in output
     assert "second" not in calm.swarmlet("service", "ls")
 
 
@@ -293,16 +293,16 @@ def test_wrong_flag_values_are_named(calm: Commands) -> None:
         ("--limit-memory", "lots"),
         ("--mode", "everywhere"),
     ):
-        said = calm.swarmlet("service", "create", *flags, "--name", "wrong", "x", "true", fails=True)
-        assert flags[0].removeprefix("--") in said or flags[1] in said, (flags, said)
+        output = calm.swarmlet("service", "create", *flags, "--name", "wrong", "x", "true", fails=True)
+        assert flags[0].removeprefix("--") in output or flags[1] in output, (flags, output)
     assert "wrong" not in calm.swarmlet("service", "ls")
 
 
 def test_power_over_hosts_is_the_clusters_to_allow(calm: Commands) -> None:
     create = ("service", "create", "-d", "--replicas", "0", "--name", "strong", "--privileged", "x", "true")
 
-    said = calm.swarmlet(*create, fails=True)
-    assert '"swarmlet swarm update --allow privileged"' in said
+    output = calm.swarmlet(*create, fails=True)
+    assert '"swarmlet swarm update --allow privileged"' in output
 
     calm.swarmlet("swarm", "update", "--allow", "privileged")
     calm.swarmlet(*create)

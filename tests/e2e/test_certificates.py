@@ -26,7 +26,7 @@ from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split
 from swarmlet.lab import cluster, example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load, Outcome
+from swarmlet.lab.loadgen import LoadGenerator, Outcome
 from swarmlet.transport.grpc_credentials import channel
 from tests.e2e.conftest import Commands, Daemons, running_lab
 from tests.unit.ca.roots import ecdsa, pem_of, root_of, rsa_key
@@ -75,7 +75,7 @@ def load_on(lab: Commands) -> Iterator[Outcome]:
     outcome = Outcome()
 
     async def run() -> None:
-        async with Load(urls, rate=RATE, timeout=20.0) as load:
+        async with LoadGenerator(urls, rate=RATE, timeout=20.0) as load:
             load.outcome = outcome
             await asyncio.to_thread(ended.wait)
 
@@ -129,14 +129,14 @@ def test_the_root_is_rotated_under_load_without_losing_a_request_or_a_task(serve
     before, tasks = trusted(served), task_ids(served)
 
     with load_on(served) as outcome:
-        said = served.swarmlet("swarm", "ca", "--rotate")
+        output = served.swarmlet("swarm", "ca", "--rotate")
 
     after = trusted(served)
     assert after != before
-    assert said.endswith(after)
-    assert "desired root digest: sha256:" in said
-    assert "rotated TLS certificates: 4/4 nodes" in said
-    assert "rotated CA certificates: 4/4 nodes" in said
+    assert output.endswith(after)
+    assert "desired root digest: sha256:" in output
+    assert "rotated TLS certificates: 4/4 nodes" in output
+    assert "rotated CA certificates: 4/4 nodes" in output
     assert outcome.total > 0
     assert outcome.failed == 0, outcome.reasons()
     assert task_ids(served) == tasks
@@ -374,9 +374,9 @@ async def write(socket: Path, times: int) -> None:
 
 
 def test_the_swarms_settings_are_updated(calm: Commands) -> None:
-    said = calm.swarmlet("swarm", "update", "--snapshot-interval", "50", "--task-history-limit", "4")
+    output = calm.swarmlet("swarm", "update", "--snapshot-interval", "50", "--task-history-limit", "4")
 
-    assert said == "Swarm updated.\n"
+    assert output == "Swarm updated.\n"
     assert "old snapshots are not kept" in calm.swarmlet(
         "swarm", "update", "--max-snapshots", "2", fails=True
     )

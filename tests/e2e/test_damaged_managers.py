@@ -52,14 +52,14 @@ def zero_the_end(daemons: Daemons, name: str) -> bytes:
 
 def refusal(daemons: Daemons, name: str) -> str:
     process = daemons.start(name)
-    said = process.communicate(timeout=90)[1]
-    assert process.returncode == 1, said
-    assert "Traceback" not in said
-    return said.splitlines()[-1]
+    output = process.communicate(timeout=90)[1]
+    assert process.returncode == 1, output
+    assert "Traceback" not in output
+    return output.splitlines()[-1]
 
 
-def follow_advice(node: Commands, said: str, flag: str) -> str:
-    (command,) = re.findall(rf'"swarmlet (system repair [^"]*{flag})"', said)
+def follow_advice(node: Commands, output: str, flag: str) -> str:
+    (command,) = re.findall(rf'"swarmlet (system repair [^"]*{flag})"', output)
     return node.swarmlet(*shlex.split(command))
 
 
@@ -69,10 +69,10 @@ def test_an_only_manager_that_lost_writes_says_so_and_continues_only_when_told(d
     daemons.kill("manager1")
     damaged = zero_the_end(daemons, "manager1")
 
-    said = refusal(daemons, "manager1")
-    assert "has lost writes that this manager had acknowledged" in said
+    output = refusal(daemons, "manager1")
+    assert "has lost writes that this manager had acknowledged" in output
     assert "has lost writes" in node.swarmlet("config", "ls", fails=True)
-    report = follow_advice(node, said, "--force-new-cluster")
+    report = follow_advice(node, output, "--force-new-cluster")
 
     assert re.search(r"Log entries \d+ to \d+ are lost", report)
     (kept,) = daemons.nodes["manager1"].state_dir.glob("raft.damaged-*/journal")
@@ -130,13 +130,13 @@ def test_a_manager_whose_committed_writes_the_others_lost_stops_and_can_bring_th
     daemons.ready("manager3")
     assert configs(second) == set()
 
-    said = refusal(daemons, "manager1")
+    output = refusal(daemons, "manager1")
 
-    assert "lacks acknowledged changes that this manager has" in said
-    assert refusal(daemons, "manager1") == said
+    assert "lacks acknowledged changes that this manager has" in output
+    assert refusal(daemons, "manager1") == output
     state = str(daemons.nodes["manager1"].state_dir)
     assert "lacks acknowledged" in first.swarmlet("system", "check", "--state-dir", state, fails=True)
-    follow_advice(first, said, "--force-new-cluster")
+    follow_advice(first, output, "--force-new-cluster")
     assert len(configs(daemons.ready("manager1"))) == 5
     first.until(lambda: "Is Manager: false" in second.swarmlet("system", "info"), "the other one a worker")
 

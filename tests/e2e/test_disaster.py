@@ -37,9 +37,9 @@ def test_one_surviving_manager_goes_on_with_everything(lost_lab: Commands) -> No
     before = _sleepers(here, "manager1")
     assert before
 
-    said = lab.swarmlet("swarm", "init", "--force-new-cluster", node="manager1")
+    output = lab.swarmlet("swarm", "init", "--force-new-cluster", node="manager1")
 
-    assert "is now a manager" in said
+    assert "is now a manager" in output
     lab.host = lab.status()["manager1"]["host"]
     assert before <= _sleepers(here, "manager1")
     assert _tokens(lab, "manager1") == tokens
@@ -116,9 +116,9 @@ def test_a_new_manager_joins_the_cluster_of_one(daemons: Daemons, other_is: str)
 def test_force_new_cluster_is_for_managers_of_a_swarm(daemons: Daemons) -> None:
     outside = daemons.ready("manager1")
 
-    said = outside.swarmlet("swarm", "init", "--force-new-cluster", fails=True)
+    output = outside.swarmlet("swarm", "init", "--force-new-cluster", fails=True)
 
-    assert "not a swarm manager" in said or "not part of" in said
+    assert "not a swarm manager" in output or "not part of" in output
 
 
 def test_a_backup_taken_under_load_brings_everything_back_and_rules_over_what_is_left(
@@ -183,19 +183,19 @@ def test_a_backup_that_is_damaged_or_not_ours_leaves_the_node_as_it_was(
     damaged.write_bytes(content)
     wrong.write_text("battery staple")
 
-    said = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(damaged), fails=True)
-    assert "checksum" in said
+    output = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(damaged), fails=True)
+    assert "checksum" in output
     damaged.write_bytes(file.read_bytes()[:-100])
-    said = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(damaged), fails=True)
-    assert "truncated" in said or "whole" in said or "checksum" in said, said
-    said = node.swarmlet("system", "restore", "--passphrase-file", str(wrong), str(file), fails=True)
-    assert "wrong passphrase" in said
+    output = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(damaged), fails=True)
+    assert "truncated" in output or "whole" in output or "checksum" in output, output
+    output = node.swarmlet("system", "restore", "--passphrase-file", str(wrong), str(file), fails=True)
+    assert "wrong passphrase" in output
     assert "Swarm: inactive" in node.swarmlet("system", "info")
     left = {path.name for path in daemons.nodes["manager1"].state_dir.iterdir()}
     assert left == {"lock", "version.json"}
     node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(file))
-    said = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(file), fails=True)
-    assert "already part of a swarm" in said
+    output = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(file), fails=True)
+    assert "already part of a swarm" in output
 
 
 def test_hosts_of_a_restored_swarm_get_their_labels_back_once(daemons: Daemons, tmp_path: Path) -> None:
@@ -240,9 +240,9 @@ def test_check_finds_a_flipped_bit_and_repairs_nothing(daemons: Daemons, tmp_pat
     content[len(content.rstrip(b"\0")) // 3] ^= 0x10
     journal.write_bytes(content)
 
-    said = node.swarmlet("system", "check", "--state-dir", str(tmp_path / "copy"), fails=True)
+    output = node.swarmlet("system", "check", "--state-dir", str(tmp_path / "copy"), fails=True)
 
-    assert "error: journal" in said
+    assert "error: journal" in output
     assert journal.read_bytes() == content
 
 

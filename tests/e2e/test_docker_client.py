@@ -20,7 +20,7 @@ from swarmlet.lab.cluster import Lab
 from tests.dockerclient import DOCKER
 from tests.e2e.conftest import SLEEPER, Commands, running_lab
 
-COMMAND_SECONDS_MAX = 90
+COMMAND_TIMEOUT_SECONDS = 90
 MANAGERS = ("manager1", "manager2", "manager3")
 SAYS_HELLO = ("none", "sh", "-c", "echo hello; exec sleep 3600")
 STACK = """
@@ -65,10 +65,10 @@ class Docker:
         sd = {"host": self._environment["DOCKER_HOST"], "role": role}
         file.write_text(json.dumps({"scrape_configs": [{"job_name": "x", "dockerswarm_sd_configs": [sd]}]}))
         look = ["promtool", "check", "service-discovery", "--timeout=2s", str(file), "x"]
-        said = subprocess.run(look, capture_output=True, text=True, check=False).stdout
+        output = subprocess.run(look, capture_output=True, text=True, check=False).stdout
         return {
             each["discoveredLabels"][f"__meta_dockerswarm_{label}"]
-            for each in json.loads(said or "null") or ()
+            for each in json.loads(output or "null") or ()
         }
 
     def __call__(self, *words: str, stdin: str = "", fails: bool = False, cwd: Path | None = None) -> str:
@@ -79,11 +79,11 @@ class Docker:
             text=True,
             env=self._environment,
             cwd=cwd,
-            timeout=COMMAND_SECONDS_MAX,
+            timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
-        said = f"docker {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
-        assert (done.returncode != 0) == fails, said
+        output = f"docker {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
+        assert (done.returncode != 0) == fails, output
         return done.stdout + done.stderr if fails else done.stdout
 
 
@@ -166,16 +166,16 @@ def test_prometheus_finds_every_service_task_and_node(docker: Docker, tmp_path: 
     docker("network", "create", "--driver", "overlay", "seen")
     docker("service", "create", "--detach", "--name", "web", "--network", "seen", "--replicas", "2", *SLEEPER)
     tasks = docker("service", "ps", "--no-trunc", "--quiet", "web").split()
-    wanted = {"node_hostname": {*MANAGERS, "worker1"}, "service_name": {"web"}, "task_id": set(tasks)}
+    desired = {"node_hostname": {*MANAGERS, "worker1"}, "service_name": {"web"}, "task_id": set(tasks)}
 
     with ThreadPoolExecutor() as pool:
 
         def found() -> dict[str, set[str]]:
             return dict(
-                zip(wanted, pool.map(lambda label: docker.discovered(label, tmp_path), wanted), strict=True)
+                zip(desired, pool.map(lambda label: docker.discovered(label, tmp_path), desired), strict=True)
             )
 
-        docker.commands.until(lambda: found() == wanted, "all of them")
+        docker.commands.until(lambda: found() == desired, "all of them")
 
     docker("service", "rm", "web")
     docker("network", "rm", "seen")

@@ -20,7 +20,7 @@ from tests.e2e.conftest import Commands, Daemons
 
 pytestmark = pytest.mark.timeout(240)
 
-SECONDS_MAX = 200.0
+TIMEOUT_SECONDS = 200.0
 README = ROOT / "README.md"
 FIRST_STEPS = ROOT / "docs" / "first-steps.md"
 FIRST_HOST = "192.0.2.11"
@@ -61,7 +61,7 @@ def read(script: str, directory: Path, environment: dict[str, str]) -> None:
         text=True,
         cwd=directory,
         env=environment,
-        timeout=SECONDS_MAX,
+        timeout=TIMEOUT_SECONDS,
         check=False,
     )
     assert done.returncode == 0, done.stdout
@@ -81,8 +81,8 @@ def tidy(shared_lab: Commands) -> Iterator[Commands]:
 
     def present(kind: str) -> set[str]:
         request = getattr(pb, f"List{kind}sRequest")()
-        answer = client.read(getattr(client.control, f"List{kind}s"), request)
-        return {each.id for each in getattr(answer, f"{kind.lower()}s")}
+        response = client.read(getattr(client.control, f"List{kind}s"), request)
+        return {each.id for each in getattr(response, f"{kind.lower()}s")}
 
     def is_removed(kind: str, id: str) -> bool:
         request = getattr(pb, f"Remove{kind}Request")(**{f"{kind.lower()}_id": id})

@@ -34,9 +34,9 @@ def test_node_with_an_engine_waits_for_it_and_never_runs_programs(daemons: Daemo
     flags = ("--runtime", "auto", "--docker-host", f"unix://{socket}")
     commands = daemons.ready("manager1", flags=flags)
 
-    said = commands.swarmlet("swarm", "init", fails=True)
-    assert f"no Docker Engine answers at unix://{socket}" in said
-    assert "or run the swarmlet daemon with --runtime process" in said
+    output = commands.swarmlet("swarm", "init", fails=True)
+    assert f"no Docker Engine answers at unix://{socket}" in output
+    assert "or run the swarmlet daemon with --runtime process" in output
     with mock_engine(socket) as engine:
         engine.oldest, engine.newest = (1, 44), (1, 52)
         commands.swarmlet("swarm", "init")

@@ -74,11 +74,11 @@ def test_without_a_majority_nothing_is_acknowledged_and_tasks_run_on(lab: Comman
     lab.lab("kill", "manager2", "manager3")
     survivor = _sleepers(here, "manager1")
 
-    said = lab.swarmlet(
+    output = lab.swarmlet(
         "--timeout", "3s", "service", "create", "-d", "x", "true", node="manager1", fails=True
     )
 
-    assert said.strip()
+    assert output.strip()
     assert survivor and _sleepers(here, "manager1") == survivor
     lab.lab("start", "manager2")
     lab.until(lambda: any(node["leader"] for node in lab.status().values()), "a leader again")

@@ -13,8 +13,8 @@ from tests.e2e.conftest import Commands
 def test_a_job_is_waited_for_and_run_again_by_force(calm: Commands) -> None:
     job = ("--mode", "replicated-job", "--replicas", "3", "--max-concurrent", "2", "none", "true")
 
-    said = calm.swarmlet("service", "create", "--name", "job", *job)
-    assert said.endswith("job complete\n")
+    output = calm.swarmlet("service", "create", "--name", "job", *job)
+    assert output.endswith("job complete\n")
     assert calm.replicas("job") == "0/2 (3/3 completed)"
 
     calm.swarmlet("service", "update", "--force", "job")
@@ -25,17 +25,17 @@ def test_a_job_is_waited_for_and_run_again_by_force(calm: Commands) -> None:
 def test_a_job_that_fails_for_good_fails_the_command(calm: Commands) -> None:
     job = ("--mode", "global-job", "--restart-condition", "none", "none", "sh", "-c", "exit 3")
 
-    said = calm.swarmlet("service", "create", "--name", "fails", *job, fails=True)
+    output = calm.swarmlet("service", "create", "--name", "fails", *job, fails=True)
 
-    assert "failed and is not restarted: task: non-zero exit (3)" in said
+    assert "failed and is not restarted: task: non-zero exit (3)" in output
 
 
 def test_a_scheduled_job_runs_by_itself(calm: Commands) -> None:
     schedule = ("--mode", "replicated-job", "--cron", "* * * * * *")
 
-    said = calm.swarmlet("service", "create", "--name", "ticks", *schedule, "none", "true")
+    output = calm.swarmlet("service", "create", "--name", "ticks", *schedule, "none", "true")
 
-    assert "next run: " in said
+    assert "next run: " in output
     calm.until(lambda: len(calm.tasks("ticks", running=False)) >= 3, "three runs")
     assert "Cron:\t\t* * * * * *" in calm.swarmlet("service", "inspect", "--pretty", "ticks")
 

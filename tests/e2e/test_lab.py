@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cli.delegation import ran
-from swarmlet.lab import cluster, layout, processes
-from swarmlet.lab import partitions as cuts
+from swarmlet.lab import cluster, layout, partitions, processes
 from tests.e2e.conftest import Commands, running_lab
 
 
@@ -75,9 +74,9 @@ def test_daemons_start_and_join_without_what_only_some_need(short_tmp: Path) -> 
 
 
 def test_exec_points_the_command_line_at_the_node(shared_lab: Commands) -> None:
-    said = shared_lab.lab("exec", "manager2", "--", "sh", "-c", "echo $SWARMLET_HOST")
+    output = shared_lab.lab("exec", "manager2", "--", "sh", "-c", "echo $SWARMLET_HOST")
 
-    assert said.strip() == shared_lab.status()["manager2"]["host"]
+    assert output.strip() == shared_lab.status()["manager2"]["host"]
 
 
 def test_exec_passes_on_the_exit_status(shared_lab: Commands) -> None:
@@ -101,9 +100,9 @@ def test_exec_passes_on_the_exit_status(shared_lab: Commands) -> None:
 
 
 def test_a_second_lab_in_the_same_directory_is_refused(shared_lab: Commands) -> None:
-    said = shared_lab.lab("up", fails=True)
+    output = shared_lab.lab("up", fails=True)
 
-    assert "already" in said
+    assert "already" in output
     assert len(shared_lab.status()) == 3
 
 
@@ -126,9 +125,9 @@ def test_commands_without_a_lab_say_how_to_make_one(short_tmp: Path) -> None:
 def test_a_lab_in_a_directory_of_somebody_elses_files_is_refused(short_tmp: Path) -> None:
     (short_tmp / "notes.txt").write_text("mine")
 
-    said = Commands(short_tmp).lab("up", fails=True)
+    output = Commands(short_tmp).lab("up", fails=True)
 
-    assert "no lab" in said
+    assert "no lab" in output
     assert (short_tmp / "notes.txt").read_text() == "mine"
 
 
@@ -190,9 +189,9 @@ def test_a_failed_up_says_why_and_leaves_nothing(short_tmp: Path, monkeypatch: p
     )
     monkeypatch.setenv("PYTHONPATH", str(short_tmp))
 
-    said = commands.lab("up", "--runtime", "process", fails=True)
+    output = commands.lab("up", "--runtime", "process", fails=True)
 
-    assert "no daemons today" in said
+    assert "no daemons today" in output
     assert cluster.traces(commands.directory) == []
 
 
@@ -226,7 +225,7 @@ def test_a_cut_node_is_down_and_comes_back(lab: Commands) -> None:
     lab.lab("heal", leader)
     lab.until(lambda: lab.status()[leader]["state"] == "Ready", "the healed node Ready")
     lab.until(lambda: "after-the-cut" in lab.swarmlet("service", "ls", node=leader), "what it missed")
-    assert cuts.cut_nodes(layout.lab_id(lab.directory)) == frozenset()
+    assert partitions.cut_nodes(layout.lab_id(lab.directory)) == frozenset()
 
 
 def test_cutting_without_root_says_that_it_needs_it(shared_lab: Commands) -> None:

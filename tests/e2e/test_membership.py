@@ -19,7 +19,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.lab import cluster, layout, processes
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab.loadgen import LoadGenerator
 from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.e2e.conftest import Commands, Daemons, running_lab, web_command
 
@@ -55,7 +55,7 @@ async def test_roles_change_under_load_and_no_task_notices(group: Commands) -> N
         group.swarmlet("node", "demote", "worker1", "worker2", node=follower)
         _until_managers(group, MANAGERS, ask=follower)
 
-    async with Load(urls, rate=50) as load:
+    async with LoadGenerator(urls, rate=50) as load:
         await asyncio.to_thread(change_roles)
 
     assert load.outcome.failed == 0, load.outcome.examples
@@ -64,7 +64,7 @@ async def test_roles_change_under_load_and_no_task_notices(group: Commands) -> N
 
 
 def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Commands) -> None:
-    asked = [
+    requested = [
         (manager, verb, node)
         for verb, node in (
             ("promote", "worker1"),
@@ -77,15 +77,16 @@ def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Command
         for manager in MANAGERS[:2]
     ]
 
-    with _writing(group, "manager3") as written, ThreadPoolExecutor(len(asked)) as pool:
-        outcomes = list(pool.map(lambda words: _tried(group, *words), asked))
+    with _writing(group, "manager3") as written, ThreadPoolExecutor(len(requested)) as pool:
+        outcomes = list(pool.map(lambda words: _tried(group, *words), requested))
 
-    for words, (status, said) in zip(asked, outcomes, strict=True):
+    for words, (status, output) in zip(requested, outcomes, strict=True):
         is_clear = status == 0 or re.search(
-            "loss of quorum|the last manager|not a swarm manager|does not have a leader|out of sequence", said
+            "loss of quorum|the last manager|not a swarm manager|does not have a leader|out of sequence",
+            output,
         )
-        assert is_clear, (words, said)
-    group.until(lambda: _is_as_wanted(group), "the group as wanted")
+        assert is_clear, (words, output)
+    group.until(lambda: _is_as_desired(group), "the group as wanted")
     someone = _a_manager(group)
     assert set(written) <= set(group.swarmlet("service", "ls", "--format", "{{.Name}}", node=someone).split())
     group.swarmlet("node", "promote", *MANAGERS, node=someone)
@@ -101,20 +102,20 @@ def test_a_lost_manager_is_demoted_and_removed_and_told_so_when_it_comes_back(gr
     group.until(lambda: _is_unreachable(group, lost, ask), f"{lost} unreachable")
 
     for force in ((), ("--force",)):
-        said = group.swarmlet("node", "rm", *force, lost, node=ask, fails=True)
-        assert "is a member of the raft cluster. It must be demoted to worker before removal" in said
-    said = group.swarmlet("node", "demote", other, node=ask, fails=True)
-    assert "this would result in a loss of quorum" in said and lost in said and "--force" in said
-    said = group.swarmlet("swarm", "leave", node=ask, fails=True)
-    assert "leaves 1 managers out of 3" in said and "--force" in said
+        output = group.swarmlet("node", "rm", *force, lost, node=ask, fails=True)
+        assert "is a member of the raft cluster. It must be demoted to worker before removal" in output
+    output = group.swarmlet("node", "demote", other, node=ask, fails=True)
+    assert "this would result in a loss of quorum" in output and lost in output and "--force" in output
+    output = group.swarmlet("swarm", "leave", node=ask, fails=True)
+    assert "leaves 1 managers out of 3" in output and "--force" in output
     group.swarmlet("node", "demote", lost, node=ask)
     group.until(lambda: _down_and_no_manager(group, lost, ask), f"{lost} out of the group")
     group.swarmlet("node", "rm", lost, node=ask)
     group.lab("start", lost)
 
     group.until(lambda: "it was removed" in _info(group, lost).error, "it told so")
-    said = group.swarmlet("node", "ls", node=lost, fails=True)
-    assert "it was removed" in said and "swarmlet swarm leave --force" in said and "join" in said
+    output = group.swarmlet("node", "ls", node=lost, fails=True)
+    assert "it was removed" in output and "swarmlet swarm leave --force" in output and "join" in output
     assert "was removed from the swarm" in group.lab("logs", lost)
     _join_again(group, lost, ask)
 
@@ -183,8 +184,8 @@ def test_a_manager_that_leaves_without_a_majority_says_what_it_leaves_behind(gro
 def test_a_leader_that_leaves_hands_over_and_is_missed_by_nobody(group: Commands) -> None:
     leader = group.leader()
     other, third = (name for name in MANAGERS if name != leader)
-    said = group.swarmlet("swarm", "leave", node=leader, fails=True)
-    assert "participating as a manager" in said and "--force" in said
+    output = group.swarmlet("swarm", "leave", node=leader, fails=True)
+    assert "participating as a manager" in output and "--force" in output
 
     assert _warnings_of_leaving(group, leader) == []
 
@@ -202,9 +203,9 @@ def test_a_joiner_that_cannot_be_reached_is_told_so_and_never_counts(
     nowhere = f"{daemons.nodes['manager1'].address}:9"
 
     words = ("swarm", "join", "--advertise-addr", nowhere, "--token", token)
-    said = joiner.swarmlet(*words, _address(group, "manager1"), fails=True)
+    output = joiner.swarmlet(*words, _address(group, "manager1"), fails=True)
 
-    assert f"cannot reach the new manager at {nowhere}" in said
+    assert f"cannot reach the new manager at {nowhere}" in output
     assert "Swarm: inactive" in joiner.swarmlet("system", "info")
     assert _members(group, "manager1") == set(MANAGERS)
 
@@ -237,11 +238,11 @@ def test_joiners_and_workers_are_told_of_a_lost_majority(group: Commands, daemon
     joiner = daemons.ready("manager1")
     group.lab("kill", "manager2", "manager3")
 
-    said = joiner.swarmlet("swarm", "join", "--token", token, _address(group, "manager1"), fails=True)
+    output = joiner.swarmlet("swarm", "join", "--token", token, _address(group, "manager1"), fails=True)
 
-    assert "The swarm does not have a leader." in said
-    assert "2 of 3 managers are unreachable (manager2 at 127." in said
-    assert "--force-new-cluster" in said and "on manager manager1" in said
+    assert "The swarm does not have a leader." in output
+    assert "2 of 3 managers are unreachable (manager2 at 127." in output
+    assert "--force-new-cluster" in output and "on manager manager1" in output
     group.until(lambda: bool(_info(group, "worker1").warnings), "the worker's own word")
     assert "Its tasks keep running" in group.swarmlet("node", "ls", node="worker1", fails=True)
     assert "2 of 3 managers are unreachable" in _info(group, "manager1").warnings[0]
@@ -255,8 +256,8 @@ def test_joiners_and_workers_are_told_of_a_lost_majority(group: Commands, daemon
 
 
 def _nodes(group: Commands, ask: str) -> list[pb.Node]:
-    answer = ControlStub(group.channel(ask)).ListNodes(pb.ListNodesRequest(), timeout=20)
-    return list(answer.nodes)
+    response = ControlStub(group.channel(ask)).ListNodes(pb.ListNodesRequest(), timeout=20)
+    return list(response.nodes)
 
 
 def _info(group: Commands, name: str) -> pb.SwarmInfoResponse:
@@ -268,7 +269,7 @@ def _warnings_of_leaving(group: Commands, name: str) -> list[str]:
     return list(LocalSwarmStub(group.channel(name)).Leave(request, timeout=60).warnings)
 
 
-def _is_as_wanted(group: Commands) -> bool:
+def _is_as_desired(group: Commands) -> bool:
     """By the word of one that is a manager now; it may cease to be one while it is asked."""
     try:
         someone = _a_manager(group)
@@ -298,12 +299,12 @@ def _wanted_managers(group: Commands, ask: str) -> set[str]:
 
 def _until_managers(group: Commands, names: Iterable[str], *, ask: str) -> None:
     """All of them vote, nobody else does, and each of them answers itself."""
-    wanted = set(names)
+    desired = set(names)
 
     def is_so() -> bool:
-        return wanted == {name for name in ALL if _is_manager(group, name)} == _voters(group, ask)
+        return desired == {name for name in ALL if _is_manager(group, name)} == _voters(group, ask)
 
-    group.until(is_so, f"managers {sorted(wanted)}", timeout=90)
+    group.until(is_so, f"managers {sorted(desired)}", timeout=90)
 
 
 def _is_manager(group: Commands, name: str) -> bool:

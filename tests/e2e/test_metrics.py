@@ -17,7 +17,7 @@ import yaml
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
-from swarmlet.node.metrics.catalogue import By, Kind, all_metrics
+from swarmlet.node.metrics.catalogue import Kind, Scope, all_metrics
 from tests.e2e.conftest import SLEEPER, Commands, Daemons, running_lab
 from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
@@ -54,7 +54,7 @@ def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemo
         paused, lacking = ("SwarmletRolloutPaused", "web"), ("SwarmletServiceUnderReplicated", "lost")
         manager.until(lambda: _alerts(ask) == {paused: "firing", lacking: "pending"}, "the update's alerts")
         by_node = ask("query", query="count by (instance) (swarmlet_tasks)")
-        said = urllib.request.urlopen(f"http://{first}:{PORT}/metrics").read()
+        output = urllib.request.urlopen(f"http://{first}:{PORT}/metrics").read()
 
         daemons.kill("manager2")
         manager.until(lambda: ("SwarmletNodeDown", "manager2") in _alerts(ask), "the lost node's alert")
@@ -62,7 +62,7 @@ def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemo
         manager.until(lambda: ("SwarmletNoLeader", "") in _alerts(ask), "the lost leader's alert")
 
     assert [result["metric"]["instance"] for result in by_node["result"]] == [f"{first}:{PORT}"]
-    checked = subprocess.run(["promtool", "check", "metrics"], input=said, capture_output=True, check=False)
+    checked = subprocess.run(["promtool", "check", "metrics"], input=output, capture_output=True, check=False)
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, b"")
 
 
@@ -97,9 +97,9 @@ def test_a_real_prometheus_shows_what_the_kernel_counts(short_tmp: Path) -> None
             lab.until(lambda: _connections(ask) >= before + 3, "three connections more")
 
 
-def _kernels_part(lab: Commands) -> set[By]:
+def _kernels_part(lab: Commands) -> set[Scope]:
     balancer = lab.swarmlet("node", "inspect", "--pretty", "manager1").partition("Balancer:")[2].split()[0]
-    return {By.ENGINE, By.KERNEL, By.IPVS} if balancer == "ipvs" else {By.ENGINE, By.KERNEL}
+    return {Scope.ENGINE, Scope.KERNEL, Scope.IPVS} if balancer == "ipvs" else {Scope.ENGINE, Scope.KERNEL}
 
 
 def _connections(ask: Ask) -> float:
@@ -119,8 +119,10 @@ def _answers(url: str) -> bool:
 
 def _names() -> set[str]:
     """Of what is told on any machine: in this lab, the daemons publish ports themselves."""
-    told = (metric for metric in all_metrics() if metric.by not in (By.ENGINE, By.KERNEL, By.IPVS))
-    return {m.name + ("_bucket" if m.kind is Kind.HISTOGRAM else "") for m in told}
+    reported = (
+        metric for metric in all_metrics() if metric.by not in (Scope.ENGINE, Scope.KERNEL, Scope.IPVS)
+    )
+    return {m.name + ("_bucket" if m.kind is Kind.HISTOGRAM else "") for m in reported}
 
 
 def _alerts(ask: Ask) -> dict[tuple[str, str], str]:
@@ -148,8 +150,8 @@ def prometheus(
     log = directory / "prometheus.log"
 
     def ask(path: str, **parameters: str) -> Any:
-        with urllib.request.urlopen(f"http://{address}/api/v1/{path}?{urlencode(parameters)}") as answer:
-            return json.load(answer)["data"]
+        with urllib.request.urlopen(f"http://{address}/api/v1/{path}?{urlencode(parameters)}") as response:
+            return json.load(response)["data"]
 
     with log.open("w") as output:
         command = ["prometheus", *(f"--{name}={value}" for name, value in words.items())]

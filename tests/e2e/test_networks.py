@@ -29,10 +29,10 @@ def test_a_manager_that_does_not_lead_says_too_why_nodes_have_no_overlays(calm: 
     nodes = calm.status()
     follower = next(name for name, node in nodes.items() if not node["leader"])
 
-    said = calm.swarmlet("network", "diagnose", node=follower)
+    output = calm.swarmlet("network", "diagnose", node=follower)
 
-    assert said.count("no overlay networks on this node: tasks run as processes") == len(nodes)
-    assert said.endswith("checked: no problem found\n")
+    assert output.count("no overlay networks on this node: tasks run as processes") == len(nodes)
+    assert output.endswith("checked: no problem found\n")
 
 
 def test_services_on_a_network_have_addresses_there_and_run_as_any_other(calm: Commands) -> None:

@@ -56,8 +56,8 @@ def test_replicas_follow_the_load_up_and_down(calm: Commands, tmp_path: Path) ->
     load.unlink()
     calm.until(lambda: calm.replicas("busy") == "1/1", "one that idles")
 
-    said = calm.swarmlet("service", "inspect", "--pretty", "busy")
-    assert "the target is 10%" in said
+    output = calm.swarmlet("service", "inspect", "--pretty", "busy")
+    assert "the target is 10%" in output
 
 
 def _per_node(commands: Commands, service: str) -> Counter[str]:

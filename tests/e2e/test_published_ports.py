@@ -9,7 +9,7 @@ import asyncio
 
 from benchmarks.port_changes import changing
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.conftest import Commands, web_command
 
 
@@ -17,7 +17,7 @@ def answers(calm: Commands, port: int) -> dict[str, bool]:
     """By node: whether its published port answers now."""
 
     async def ask(address: str) -> bool:
-        return (await Load([f"http://{address}:{port}/"], rate=1, timeout=3).once()).ok == 1
+        return (await LoadGenerator([f"http://{address}:{port}/"], rate=1, timeout=3).once()).ok == 1
 
     async def ask_all() -> dict[str, bool]:
         nodes = {name: node["address"] for name, node in calm.status().items()}

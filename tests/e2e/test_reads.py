@@ -40,9 +40,9 @@ def test_a_leader_that_is_cut_off_answers_nothing_old(lab: Commands) -> None:
 
         reads.until(lambda: any(began > acknowledged[-1][1] for began in reads.refusals))
         reads.check(acknowledged)
-    said = lab.swarmlet("service", "ls", node=leader, fails=True)
-    assert "The swarm does not have a leader." in said
-    assert "2 of 3 managers are unreachable" in said
+    output = lab.swarmlet("service", "ls", node=leader, fails=True)
+    assert "The swarm does not have a leader." in output
+    assert "2 of 3 managers are unreachable" in output
     assert "after0" not in lab.swarmlet("--stale", "service", "ls", *NAMES, node=leader).split()
 
     lab.lab("heal", leader)
@@ -59,10 +59,10 @@ def test_without_a_majority_reads_say_who_is_missing_and_show_what_was_known_on_
     lab.lab("kill", "manager2", "manager3")
 
     for command in (("service", "ls"), ("node", "ls"), ("service", "rm", "known")):
-        said = lab.swarmlet(*command, node="manager1", fails=True)
-        assert "The swarm does not have a leader." in said
-        assert "2 of 3 managers are unreachable (manager2 at 127." in said
-        assert "--force-new-cluster" in said
+        output = lab.swarmlet(*command, node="manager1", fails=True)
+        assert "The swarm does not have a leader." in output
+        assert "2 of 3 managers are unreachable (manager2 at 127." in output
+        assert "--force-new-cluster" in output
     assert "known" in lab.swarmlet("--stale", "service", "ls", *NAMES, node="manager1").split()
     nodes = lab.swarmlet(
         "--stale", "node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}", node="manager1"

@@ -26,21 +26,21 @@ def test_a_secret_follows_its_updates_and_is_nowhere_but_in_the_memory_of_its_us
     given = ("--secret", "source=key,target=password", "--config", "where")
     calm.create("reader", "--constraint", "node.hostname==manager2", *given, *READER)
 
-    said = [f"{_digest(old)} - manager2 1"]
-    calm.until(lambda: _said(calm) == said, "the secret and the config in the task")
+    output = [f"{_digest(old)} - manager2 1"]
+    calm.until(lambda: _said(calm) == output, "the secret and the config in the task")
     (held,) = canary.files_with(old, calm.directory, canary.MEMORY)
     assert held.is_relative_to(canary.MEMORY) and calm.tasks("reader")[0]["ID"] in held.parts
     assert canary.processes_with(old) == []
 
     shown = calm.swarmlet("secret", "update", "key", "-", stdin=new)
     assert shown.startswith("key\nupdating service reader\n") and "converged" in shown
-    said.append(f"{_digest(new)} - manager2 1")
-    calm.until(lambda: _said(calm) == said, "the new secret")
+    output.append(f"{_digest(new)} - manager2 1")
+    calm.until(lambda: _said(calm) == output, "the new secret")
     assert canary.files_with(old, calm.directory, canary.MEMORY) == []
 
     calm.swarmlet("service", "rollback", "reader")
-    said.append(said[0])
-    calm.until(lambda: _said(calm) == said, "the old secret again")
+    output.append(output[0])
+    calm.until(lambda: _said(calm) == output, "the old secret again")
     refused = calm.swarmlet("secret", "rm", "key", fails=True)
     assert "secret 'key' is in use by the following service: reader" in refused
 

@@ -11,7 +11,7 @@ import subprocess
 import termios
 
 from swarmlet.lab import cluster, processes
-from swarmlet.lab.loadgen import Load, fetch
+from swarmlet.lab.loadgen import LoadGenerator, fetch
 from tests.e2e.conftest import SLEEPER, Commands, web_command
 
 
@@ -27,10 +27,10 @@ def test_a_created_service_is_listed_with_its_replicas_running(calm: Commands) -
 
 
 def test_creation_shows_its_progress_and_says_converged(calm: Commands) -> None:
-    said = calm.swarmlet("service", "create", "--name", "progress", "--replicas", "2", *SLEEPER)
+    output = calm.swarmlet("service", "create", "--name", "progress", "--replicas", "2", *SLEEPER)
 
-    assert "overall progress: 2 out of 2 tasks" in said
-    assert "verify: Service" in said and "converged" in said
+    assert "overall progress: 2 out of 2 tasks" in output
+    assert "verify: Service" in output and "converged" in output
 
 
 def test_every_manager_tells_the_same(calm: Commands) -> None:
@@ -106,7 +106,7 @@ async def test_a_rolling_update_under_load_fails_no_request(calm: Commands) -> N
     await asyncio.to_thread(calm.create, "rolled", *publish, *web_command(8000), replicas=4)
     urls = [f"http://{node['address']}:18082/" for node in calm.status().values()]
 
-    async with Load(urls, rate=100) as load:
+    async with LoadGenerator(urls, rate=100) as load:
         await asyncio.to_thread(calm.swarmlet, "service", "update", "--env-add", "VERSION=2", "rolled")
         answered = load.outcome.ok
         async with asyncio.timeout(20):
@@ -143,8 +143,8 @@ def test_an_update_takes_nothing_down_before_its_successor_is_prepared(calm: Com
 def test_service_ps_has_dockers_keys(calm: Commands) -> None:
     calm.create("keys")
 
-    wanted = {"ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"}
-    assert wanted <= set(calm.rows("service", "ps", "keys")[0])
+    desired = {"ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"}
+    assert desired <= set(calm.rows("service", "ps", "keys")[0])
 
 
 def typed_on_a_terminal(lab: Commands, *words: str, columns: int) -> str:

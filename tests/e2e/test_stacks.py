@@ -44,9 +44,9 @@ def test_a_stack_is_deployed_changed_pruned_and_removed(calm: Commands, tmp_path
         found = json.loads(calm.swarmlet("service", "inspect", *names))
         return {service["Spec"]["Name"]: service for service in found}
 
-    said = deploy(SHOP)
+    output = deploy(SHOP)
 
-    assert said.index("Creating service shop_db") < said.index("Creating service shop_web")
+    assert output.index("Creating service shop_db") < output.index("Creating service shop_web")
     assert {"Name": "shop", "Services": "3"} in calm.rows("stack", "ls")
     replicas = {row["Name"]: row["Replicas"] for row in calm.rows("stack", "services", "shop")}
     assert replicas == {"shop_db": "1/1", "shop_extra": "1/1", "shop_web": "2/2"}
@@ -54,17 +54,17 @@ def test_a_stack_is_deployed_changed_pruned_and_removed(calm: Commands, tmp_path
     assert tasks == ["shop_db.1", "shop_extra.1", "shop_web.1", "shop_web.2"]
 
     before = services()
-    said = deploy(SHOP)
+    output = deploy(SHOP)
 
     assert {name: s["Version"] for name, s in services().items()} == {
         name: s["Version"] for name, s in before.items()
     }
-    assert "Waiting" not in said
+    assert "Waiting" not in output
 
     blue = SHOP.replace("green", "blue").replace("  extra: {<<: *quick, command: sleep 3600}\n", "")
-    said = deploy(blue, "--prune")
+    output = deploy(blue, "--prune")
 
-    assert "Removing service shop_extra" in said
+    assert "Removing service shop_extra" in output
     after = services()
     assert after.keys() == {"shop_db", "shop_web"}
     assert after["shop_db"]["Version"] == before["shop_db"]["Version"]

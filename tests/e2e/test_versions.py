@@ -35,10 +35,10 @@ def test_an_older_version_leaves_a_newer_state_alone_and_says_why(daemons: Daemo
 
     older = daemons.start("manager1")
 
-    _, said = older.communicate(timeout=60)
+    _, output = older.communicate(timeout=60)
     assert older.returncode != 0
-    assert f"the state of the swarm has feature level {FEATURE_LEVEL + 1}" in said
-    assert "install a newer one here" in said
-    assert "Traceback" not in said
+    assert f"the state of the swarm has feature level {FEATURE_LEVEL + 1}" in output
+    assert "install a newer one here" in output
+    assert "Traceback" not in output
     again = daemons.ready("manager1", build=newer)
     again.until(lambda: "kept" in again.swarmlet("service", "ls"), "the newer version with all it had")

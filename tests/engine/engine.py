@@ -27,8 +27,8 @@ REGISTRY = f"127.0.0.1:{_UNANSWERED.getsockname()[1]}"
 IMAGE = f"{REGISTRY}/swarmlet-test:1"
 REMAPPED_ROOT = 231072
 _WITH_RANGES = 'mount --bind "$0" /etc/subuid && mount --bind "$0" /etc/subgid && exec "$@"'
-_START_SECONDS_MAX = 60
-_STOP_SECONDS_MAX = 30
+_START_TIMEOUT_SECONDS = 60
+_STOP_TIMEOUT_SECONDS = 30
 _APPLETS = (
     "sh",
     "sleep",
@@ -104,7 +104,7 @@ class PrivateEngine:
                 stderr=log,
                 start_new_session=True,
             )
-        deadline = time.monotonic() + _START_SECONDS_MAX
+        deadline = time.monotonic() + _START_TIMEOUT_SECONDS
         while not _answers(self.url):
             if self._process.poll() is not None or time.monotonic() > deadline:
                 last = (self.directory / "dockerd.log").read_text(errors="replace").splitlines()[-3:]
@@ -137,14 +137,14 @@ class PrivateEngine:
     def stop(self) -> None:
         """Removes every container, ends the engine, and removes its bridge."""
         with contextlib.suppress(docker.errors.DockerException, requests.RequestException):
-            client = docker.APIClient(base_url=self.url, version="auto", timeout=_STOP_SECONDS_MAX)
+            client = docker.APIClient(base_url=self.url, version="auto", timeout=_STOP_TIMEOUT_SECONDS)
             for container in client.containers(all=True):
                 client.remove_container(container["Id"], force=True, v=True)
             client.close()
         if self._process is not None:
             self._process.send_signal(signal.SIGTERM)
             try:
-                self._process.wait(_STOP_SECONDS_MAX)
+                self._process.wait(_STOP_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 self._process.kill()
                 self._process.wait()
@@ -171,7 +171,7 @@ class PrivateEngine:
         directory = self.directory / "exec" / "containerd"
         with contextlib.suppress(FileNotFoundError, ValueError, ProcessLookupError):
             pid = int((directory / "containerd.pid").read_text())
-            deadline = time.monotonic() + _STOP_SECONDS_MAX
+            deadline = time.monotonic() + _STOP_TIMEOUT_SECONDS
             while "containerd" in Path(f"/proc/{pid}/comm").read_text() and time.monotonic() < deadline:
                 os.kill(pid, signal_number)
                 time.sleep(0.05)

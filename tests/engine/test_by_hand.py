@@ -98,10 +98,10 @@ class Node:
         return [(event["Action"], event["Actor"]["Attributes"][TASK_ID_LABEL]) for event in events]
 
     def only(self, *tasks: pb.Task) -> Callable[[], Awaitable[bool]]:
-        wanted = [task.id for task in tasks]
+        desired = [task.id for task in tasks]
 
         async def holds() -> bool:
-            return await asyncio.to_thread(self.writers) == wanted
+            return await asyncio.to_thread(self.writers) == desired
 
         return holds
 

@@ -24,7 +24,7 @@ from tests.sidebyside.script import FILES, QUICK
 from tests.unit.control.fakes import make_desk
 from tests.unit.engineapi.api import FakeNode
 
-COMMAND_SECONDS_MAX = 60
+COMMAND_TIMEOUT_SECONDS = 60
 SWARM_ADDRESS = "127.0.0.1:23778"
 DOCKERFILE = f"FROM {IMAGE}\nCOPY greeting /greeting\nCMD cat /greeting\n"
 
@@ -52,7 +52,7 @@ async def docker(private_engine: PrivateEngine, tmp_path: Path) -> AsyncIterator
             input=stdin,
             capture_output=True,
             env=os.environ | environment,
-            timeout=COMMAND_SECONDS_MAX,
+            timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
         assert done.returncode == 0, f"docker {' '.join(words)}: {done.stderr.decode()}"

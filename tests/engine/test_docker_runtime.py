@@ -19,8 +19,8 @@ pytestmark = pytest.mark.engine
 
 
 async def lines_of(controller: DockerController, **options: object) -> list[LogRecord]:
-    asked = pb.LogOptions(**{"stdout": True, "stderr": True, "tail": -1, **options})  # type: ignore[arg-type]
-    return [record async for record in controller.logs(asked)]
+    requested = pb.LogOptions(**{"stdout": True, "stderr": True, "tail": -1, **options})  # type: ignore[arg-type]
+    return [record async for record in controller.logs(requested)]
 
 
 async def output_of(controller: DockerController) -> str:
@@ -72,13 +72,13 @@ async def test_exit_code_fails_the_task(daemon: Daemon) -> None:
 
 
 async def test_image_that_nobody_has_is_rejected(daemon: Daemon) -> None:
-    said: list[str] = []
-    controller = daemon().controller(make_task("true", image=f"{REGISTRY}/none:9"), RESOURCES, said.append)
+    output: list[str] = []
+    controller = daemon().controller(make_task("true", image=f"{REGISTRY}/none:9"), RESOURCES, output.append)
 
     with pytest.raises(TaskRejected, match=f"No such image: {REGISTRY}/none:9"):
         await controller.prepare()
 
-    assert said == [f"pulling image {REGISTRY}/none:9"]
+    assert output == [f"pulling image {REGISTRY}/none:9"]
 
 
 async def test_mount_whose_source_does_not_exist_is_rejected(daemon: Daemon) -> None:

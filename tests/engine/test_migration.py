@@ -42,9 +42,9 @@ async def test_the_export_has_every_network_that_a_service_is_on(tmp_path: Path)
     cluster = Cluster(tmp_path / "s.sock", make_desk(a_network("host", labels={PREDEFINED_LABEL: "true"})))
 
     with served(cluster):
-        said = cluster.run("swarm", "import", str(tmp_path / "docker.json")).output
+        output = cluster.run("swarm", "import", str(tmp_path / "docker.json")).output
 
-    assert sorted(said.splitlines()) == [
+    assert sorted(output.splitlines()) == [
         "Created config motd",
         "Created network back",
         "Created service exporter",

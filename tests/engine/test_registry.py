@@ -45,8 +45,8 @@ class Registry:
         self.engine.commit(made, repository, tag, changes=f"LABEL which={label}")
         self.engine.remove_container(made)
         credentials = {"username": USER, "password": PASSWORD}
-        said = self.engine.push(repository, tag, auth_config=credentials, stream=True, decode=True)
-        assert not [line for line in said if "error" in line]
+        output = self.engine.push(repository, tag, auth_config=credentials, stream=True, decode=True)
+        assert not [line for line in output if "error" in line]
         self.engine.remove_image(self.image)
 
     async def which(self, runtime: DockerRuntime) -> str:

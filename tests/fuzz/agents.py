@@ -100,33 +100,33 @@ async def _story(pieces: list[bytes]) -> None:
 
 
 async def _be_hostile(dispatcher: Dispatcher, broker: LogBroker, pieces: list[bytes]) -> None:
-    said: list[pb.AgentMessage] = []
+    output: list[pb.AgentMessage] = []
     batches: list[pb.LogBatch] = []
     for piece in pieces:
         with contextlib.suppress(DecodeError):
             if piece.startswith(LOGS):
                 batches.append(pb.LogBatch.FromString(piece[1:]))
             else:
-                said.append(pb.AgentMessage.FromString(piece))
-    await asyncio.gather(_listen(dispatcher, said), _publish(broker, batches))
+                output.append(pb.AgentMessage.FromString(piece))
+    await asyncio.gather(_listen(dispatcher, output), _publish(broker, batches))
 
 
-async def _listen(dispatcher: Dispatcher, said: list[pb.AgentMessage]) -> None:
+async def _listen(dispatcher: Dispatcher, output: list[pb.AgentMessage]) -> None:
     async def incoming() -> AsyncIterator[pb.AgentMessage]:
-        for message in said:
+        for message in output:
             yield message
             await asyncio.sleep(0.05)
 
-    answers = 0
+    responses = 0
     try:
         async with (
             asyncio.timeout(60),
-            aclosing(hold_session(dispatcher, HOSTILE, "127.0.0.2", incoming())) as told,
+            aclosing(hold_session(dispatcher, HOSTILE, "127.0.0.2", incoming())) as reported,
         ):
-            async for message in told:
+            async for message in reported:
                 message.SerializeToString()
-                answers += 1
-                require(answers < 500, "an agent is told things without end")
+                responses += 1
+                require(responses < 500, "an agent is told things without end")
     except SwarmletError:
         return
 

@@ -24,7 +24,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2
 from swarmlet.manager.controllers import all_controllers
-from swarmlet.manager.usage import UsageBook
+from swarmlet.manager.usage import UsageCache
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.verify import violations
@@ -76,7 +76,7 @@ class ControlRequests:
     def check(self, data: bytes) -> None:
         pieces = unpack(data)
         desk = _desk(self._cluster)
-        run_virtually(lambda: _ask_all(desk, pieces))
+        run_virtually(lambda: _request_all(desk, pieces))
         run_virtually(lambda: plan_all(desk.store))
 
     def close(self) -> None:
@@ -109,15 +109,15 @@ def _desk(cluster: pb.Cluster) -> Desk:
     )
 
 
-async def _ask_all(desk: Desk, pieces: list[bytes]) -> None:
+async def _request_all(desk: Desk, pieces: list[bytes]) -> None:
     for piece in pieces:
         if piece:
-            await _ask(desk, piece)
+            await _send_request(desk, piece)
         found = list(violations(desk.store.view, desk.store.applied_index))
         require(not found, f"the store is not in order: {found[:3]}")
 
 
-async def _ask(desk: Desk, piece: bytes) -> None:
+async def _send_request(desk: Desk, piece: bytes) -> None:
     method, kind = METHODS[(piece[0] & METHOD_BITS) % len(METHODS)]
     message = kind()
     try:
@@ -128,12 +128,12 @@ async def _ask(desk: Desk, piece: bytes) -> None:
     if piece[0] & WITH_CURRENT_VERSION:
         _set_current_version(desk.store.view, message)
     try:
-        answer = getattr(desk.control, method)(message)
-        if hasattr(answer, "__aiter__"):
-            async with asyncio.timeout(QUIET_SECONDS), aclosing(answer) as responses:
+        response = getattr(desk.control, method)(message)
+        if hasattr(response, "__aiter__"):
+            async with asyncio.timeout(QUIET_SECONDS), aclosing(response) as responses:
                 (await anext(responses)).SerializeToString()
         else:
-            (await answer).SerializeToString()
+            (await response).SerializeToString()
     except SwarmletError as refused:
         require(len(str(refused)) < 1_000_000, "an error as large as an object")
     except StopAsyncIteration:
@@ -157,7 +157,7 @@ async def plan_all(store: Store) -> None:
     """A few rounds of every controller over everything."""
     for number in range(PLAN_ROUNDS):
         now = NOW + timedelta(seconds=10 * number)
-        for controller in all_controllers(UsageBook()):
+        for controller in all_controllers(UsageCache()):
             for key in list(controller.all_keys(store.view)):
                 plan = controller.plan(store.view, key, now)
                 await store.batch(plan.edits[:EDITS_PER_PLAN])
@@ -217,17 +217,17 @@ def _cluster_update() -> bytes:
 
 
 def _with_filters(kind: type[Message]) -> Message:
-    asked: Any = kind()
-    asked.filters.add(key="name", values=["web", "al"])
-    asked.filters.add(key="label", values=["a=b"])
-    return asked  # type: ignore[no-any-return]
+    requested: Any = kind()
+    requested.filters.add(key="name", values=["web", "al"])
+    requested.filters.add(key="label", values=["a=b"])
+    return requested  # type: ignore[no-any-return]
 
 
 def _a_log_request() -> pb.ServiceLogsRequest:
-    asked = pb.ServiceLogsRequest(reference="web")
-    asked.options.stdout = True
-    asked.options.tail = 3
-    return asked
+    request = pb.ServiceLogsRequest(reference="web")
+    request.options.stdout = True
+    request.options.tail = 3
+    return request
 
 
 def _a_network_spec() -> pb.NetworkSpec:

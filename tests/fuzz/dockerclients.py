@@ -32,13 +32,13 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.engineapi.application import INTERNAL_ERROR, NOUNS
+from swarmlet.engineapi.application import INTERNAL_ERROR, KINDS
 from tests.builders import a_cluster, a_network, a_node, a_secret, a_service, a_task
 from tests.fuzz.target import require
 from tests.mockengine import mock_engine
 from tests.unit.engineapi.api import Api, an_api
 
-ANSWER_SECONDS_MAX: Final = 30.0
+RESPONSE_TIMEOUT_SECONDS: Final = 30.0
 """After which a request counts as one that is never answered."""
 REQUESTS_TO_A_SERVER: Final = 500
 _DEPTH_MAX: Final = 6
@@ -106,7 +106,7 @@ class Description(list[Operation]):
 def own_description() -> Description:
     return Description(
         Operation(method, re.sub(r":[^}]*\}", "}", path), _PARAMETERS, _body_of(path))
-        for noun in NOUNS
+        for noun in KINDS
         for method, path, _ in noun.ROUTES
     )
 
@@ -236,34 +236,34 @@ class Servers:
         self._apis: dict[bool, Api] = {}
         self._asked = 0
 
-    def check(self, asked: Asked) -> None:
-        self._loop.run_until_complete(self._check(asked))
+    def check(self, requested: Asked) -> None:
+        self._loop.run_until_complete(self._check(requested))
 
     def close(self) -> None:
         self._loop.run_until_complete(self._stack.aclose())
         self._loop.close()
 
-    async def _check(self, asked: Asked) -> None:
+    async def _check(self, requested: Asked) -> None:
         if self._asked % REQUESTS_TO_A_SERVER == 0:
             await self._renew()
         self._asked += 1
-        client = self._apis[asked.has_engine].client
+        client = self._apis[requested.has_engine].client
         url = client.make_url("/").origin().with_path("/")
-        headers = {"Content-Type": asked.kind} if asked.body is not None else {}
+        headers = {"Content-Type": requested.kind} if requested.body is not None else {}
         try:
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                target = type(url)(f"{url}{asked.target.lstrip('/')}", encoded=True)
+            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
+                target = type(url)(f"{url}{requested.target.lstrip('/')}", encoded=True)
                 async with client.session.request(
-                    asked.method, target, data=asked.body, headers=headers, allow_redirects=False
-                ) as answer:
+                    requested.method, target, data=requested.body, headers=headers, allow_redirects=False
+                ) as response:
                     # A stream may have no end, and need not say anything.
-                    said = await answer.read() if answer.status >= 400 else b""
+                    output = await response.read() if response.status >= 400 else b""
         except TimeoutError:
-            require(False, f"no answer to {asked}")
+            require(False, f"no answer to {requested}")
             return
-        if answer.status >= 400 and answer.headers.get("Server", "").startswith("Swarmlet/") and said:
-            require(answer.headers["Content-Type"] == "application/json", f"{asked}: {said!r}")
-            require(json.loads(said)["message"] != INTERNAL_ERROR, f"{asked} made the server fail")
+        if response.status >= 400 and response.headers.get("Server", "").startswith("Swarmlet/") and output:
+            require(response.headers["Content-Type"] == "application/json", f"{requested}: {output!r}")
+            require(json.loads(output)["message"] != INTERNAL_ERROR, f"{requested} made the server fail")
 
     async def _renew(self) -> None:
         await self._stack.aclose()

@@ -34,7 +34,7 @@ WORKER, MANAGER = b"@TOKEN-W".ljust(85, b"@"), b"@TOKEN-M".ljust(85, b"@")
 """As long as a token, so that the length in a head stays right."""
 BODY = b"="
 STUCK_SECONDS = 60.0
-ANSWER_BYTES_MAX = 1 << 20
+RESPONSE_BYTES_MAX = 1 << 20
 OPEN_TURNS = 40
 """Turns of the loop that a request has to be answered, when it will be."""
 
@@ -49,7 +49,7 @@ class _Wire(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         self.written += data
-        require(len(self.written) < ANSWER_BYTES_MAX, "an answer without end")
+        require(len(self.written) < RESPONSE_BYTES_MAX, "an answer without end")
 
     def is_closing(self) -> bool:
         return self.is_closed
@@ -85,10 +85,10 @@ class JoinRequests:
     def seeds(self) -> list[bytes]:
         root = b"GET " + ROOT_CERTIFICATE_PATH.encode() + b" HTTP/1.1\r\nHost: m\r\n\r\n"
         csr_pem = new_key_and_csr()[1]
-        asked = pb.IssueCertificateRequest(token=WORKER.decode(), csr_pem=csr_pem, hostname="beta")
-        asked.advertise_address = "10.0.0.2:2377"
+        request = pb.IssueCertificateRequest(token=WORKER.decode(), csr_pem=csr_pem, hostname="beta")
+        request.advertise_address = "10.0.0.2:2377"
         as_manager = pb.IssueCertificateRequest(token=MANAGER.decode(), csr_pem=csr_pem)
-        whole = _http(asked.SerializeToString())
+        whole = _http(request.SerializeToString())
         chunked = (
             b"POST "
             + CERTIFICATE_PATH.encode()
@@ -97,10 +97,12 @@ class JoinRequests:
         )
         return [
             pack([root, root]),
-            pack([BODY + asked.SerializeToString()]),
+            pack([BODY + request.SerializeToString()]),
             pack([BODY + as_manager.SerializeToString(), root]),
             *(
-                pack([BODY + pb.IssueCertificateRequest(token=asked.token, csr_pem=csr).SerializeToString()])
+                pack(
+                    [BODY + pb.IssueCertificateRequest(token=request.token, csr_pem=csr).SerializeToString()]
+                )
                 for csr in (
                     _csr_of(ec.generate_private_key(ec.SECP384R1())),
                     _csr_of(ed25519.Ed25519PrivateKey.generate()),
@@ -146,12 +148,12 @@ class JoinRequests:
             return piece
         body = piece[len(BODY) :]
         try:
-            asked = pb.IssueCertificateRequest.FromString(body)
+            requested = pb.IssueCertificateRequest.FromString(body)
         except DecodeError:
             return _http(body)
-        if asked.token.encode() in known:
-            asked.token = known[asked.token.encode()].decode()
-        return _http(asked.SerializeToString())
+        if requested.token.encode() in known:
+            requested.token = known[requested.token.encode()].decode()
+        return _http(requested.SerializeToString())
 
     async def _connection(self, pieces: list[bytes]) -> None:
         # Another address each time: who guesses is slowed down, and would only be refused.
@@ -188,9 +190,9 @@ class JoinRequests:
         require(response.role == role, "another role than the token's")
         leaf = x509.load_pem_x509_certificates(response.certificate_pem)[0]
         require(subject_of(leaf) == (response.node_id, role, self._office.cluster.id), "another subject")
-        asked = x509.load_pem_x509_csr(request.csr_pem)
-        require(asked.is_signature_valid, "a request that nobody signed")
-        require(leaf.public_key() == asked.public_key(), "a certificate for another key")
+        requested = x509.load_pem_x509_csr(request.csr_pem)
+        require(requested.is_signature_valid, "a request that nobody signed")
+        require(leaf.public_key() == requested.public_key(), "a certificate for another key")
         node = self._office.store.view.nodes.get(response.node_id)
         require(node is not None and node.ByteSize() < 100_000, "a node too large to keep")
         require(tokens.role_for(request.token, known) == role, "tokens read in two ways")
@@ -213,12 +215,12 @@ def _http(body: bytes) -> bytes:
 def _with_another_csr(body: bytes, rng: random.Random) -> bytes:
     """With what is inside the PEM changed, which a change to its text hardly ever reaches."""
     try:
-        asked = pb.IssueCertificateRequest.FromString(body)
-        der = base64.b64decode(b"".join(asked.csr_pem.split(b"\n")[1:-2]))
+        requested = pb.IssueCertificateRequest.FromString(body)
+        der = base64.b64decode(b"".join(requested.csr_pem.split(b"\n")[1:-2]))
     except (DecodeError, ValueError):
         return mutate_bytes(body, rng)
-    asked.csr_pem = _pem(mutate_bytes(der, rng))
-    return asked.SerializeToString()
+    requested.csr_pem = _pem(mutate_bytes(der, rng))
+    return requested.SerializeToString()
 
 
 def _pem(der: bytes) -> bytes:

@@ -137,8 +137,10 @@ async def _serves_the_next(server: Server) -> None:
     wire, connection = _connect(server)
     connection.data_received(_request(1, "Echo", b"still here"))
     await asyncio.sleep(0.1)
-    answers = list(Splitter().feed(wire.written))
-    require([CallFailed.payload_of(a) for a in answers] == [b"still here"], f"the next caller got {answers}")
+    responses = list(Splitter().feed(wire.written))
+    require(
+        [CallFailed.payload_of(a) for a in responses] == [b"still here"], f"the next caller got {responses}"
+    )
     connection.connection_lost(None)
 
 

@@ -14,7 +14,7 @@ from swarmlet.api.features import VersionTooOld
 from swarmlet.ca.identity import FILE_NAME, Identity
 from swarmlet.ca.keyring import SealingKey
 from swarmlet.ca.unlockkey import InvalidUnlockKey
-from swarmlet.node.backup import file_format as backupfile
+from swarmlet.node.backup import file_format
 from swarmlet.node.backup.recovery import restored_store
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.state.keys import ManagerKeys
@@ -150,20 +150,20 @@ class BackupFile:
     def __init__(self) -> None:
         self._known: set[bytes] = set()
         # As cheap as can be: what is tried here is not the passphrase.
-        self._cost = backupfile.SCRYPT_N
+        self._cost = file_format.SCRYPT_N
 
     def seeds(self) -> list[bytes]:
         store = make_store(_a_cluster_with_a_key(), a_node("alpha"), a_service())
         state = b"".join(store.snapshot())
         header = pb.BackupHeader(cluster_id="cluster-1", raft_index=store.applied_index, node_id="n")
-        backupfile.SCRYPT_N = 2
+        file_format.SCRYPT_N = 2
         try:
             files = {
-                PLAIN: backupfile.encode(header, state, None),
-                SEALED: backupfile.encode(header, state, PASSPHRASE),
+                PLAIN: file_format.encode(header, state, None),
+                SEALED: file_format.encode(header, state, PASSPHRASE),
             }
         finally:
-            backupfile.SCRYPT_N = self._cost
+            file_format.SCRYPT_N = self._cost
         self._known.update(files.values())
         return [kind + file for kind in (b"", SIGNED_ANEW) for file in files.values()]
 
@@ -172,7 +172,7 @@ class BackupFile:
             return mutate_bytes(data, rng)
         file = data[len(SIGNED_ANEW) :]
         try:
-            sealed = backupfile.decode(file, "backup")
+            sealed = file_format.decode(file, "backup")
         except InvalidArgument:
             body = mutate_bytes(file[:-_DIGEST_BYTES], rng)
         else:
@@ -183,7 +183,7 @@ class BackupFile:
         is_made_up = data.startswith(SIGNED_ANEW)
         file = data[len(SIGNED_ANEW) :] if is_made_up else data
         try:
-            sealed = backupfile.decode(file, "backup")
+            sealed = file_format.decode(file, "backup")
             require(is_made_up or file in self._known, "a damaged backup was taken for whole")
             state = sealed.open(PASSPHRASE)
             require(len(state) == sealed.header.payload_bytes, "another length than the header says")
@@ -194,7 +194,7 @@ class BackupFile:
     def close(self) -> None:
         pass
 
-    def _with_another_header(self, sealed: backupfile.Sealed, rng: random.Random) -> bytes:
+    def _with_another_header(self, sealed: file_format.Sealed, rng: random.Random) -> bytes:
         encoded = mutate_encoded(sealed.header.SerializeToString(), pb.BackupHeader, rng)
         payload = sealed._payload
         if not sealed.is_encrypted and rng.random() < 0.5:
@@ -203,7 +203,7 @@ class BackupFile:
             header.CopyFrom(sealed.header)
             header.payload_bytes = len(payload)
             encoded = header.SerializeToString()
-        return backupfile.MAGIC + len(encoded).to_bytes(4, "little") + encoded + payload
+        return file_format.MAGIC + len(encoded).to_bytes(4, "little") + encoded + payload
 
 
 def _signed(body: bytes) -> bytes:

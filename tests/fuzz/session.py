@@ -21,7 +21,7 @@ from types import FrameType
 
 from tests.fuzz.target import Target
 
-PROCESSOR_SECONDS_MAX = 5.0
+PROCESSOR_TIMEOUT_SECONDS = 5.0
 """For one input; real time is not counted, because the machine may be busy."""
 INPUT_GROWTH_BYTES_MAX = 96 << 20
 """How much the process may grow by one input."""
@@ -111,10 +111,10 @@ def another_input(target: Target, corpus: list[bytes], rng: random.Random) -> by
 @contextmanager
 def _limited() -> Iterator[None]:
     def too_long(signum: int, frame: FrameType | None) -> None:
-        raise Hang(f"more than {PROCESSOR_SECONDS_MAX:g} s of processor time")
+        raise Hang(f"more than {PROCESSOR_TIMEOUT_SECONDS:g} s of processor time")
 
     before = signal.signal(signal.SIGPROF, too_long)
-    signal.setitimer(signal.ITIMER_PROF, PROCESSOR_SECONDS_MAX, PROCESSOR_SECONDS_MAX)
+    signal.setitimer(signal.ITIMER_PROF, PROCESSOR_TIMEOUT_SECONDS, PROCESSOR_TIMEOUT_SECONDS)
     try:
         yield
     finally:

@@ -13,15 +13,13 @@ from typing import ClassVar
 
 from google.protobuf.message import Message
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 from swarmlet.api.constraints import node_matches, parse_constraints
 from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
 from swarmlet.cli import values
-from swarmlet.cli.commands.service import flag_parsers as attachments
-from swarmlet.cli.commands.service import privileges
+from swarmlet.cli.commands.service import flag_parsers, privileges
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.format_template import Template
 from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, is_replayable
@@ -61,7 +59,7 @@ class DockerJson(_Text):
         service.spec.labels["a"] = "b"
         service.created_at.FromJsonString("2026-01-02T03:04:05.006Z")
         shown: list[Message] = [service.spec, service, a_task(service, node_id="n"), a_node(), a_cluster()]
-        seeds = [self._piece(type(message), json.dumps(dockerjson.to_docker(message))) for message in shown]
+        seeds = [self._piece(type(message), json.dumps(docker_json.to_docker(message))) for message in shown]
         others = (
             '{"A":' * 3000,
             "[[[[",
@@ -77,13 +75,13 @@ class DockerJson(_Text):
         except (ValueError, RecursionError):
             return
         try:
-            message = dockerjson.from_docker(kind, document)
+            message = docker_json.from_docker(kind, document)
         except InvalidArgument as refused:
             require(len(str(refused)) < 10_000 + len(data), "an error larger than the document")
             return
-        text = json.dumps(dockerjson.to_docker(message), allow_nan=False)
-        again = dockerjson.from_docker(kind, json.loads(text))
-        require(json.dumps(dockerjson.to_docker(again)) == text, "written and read again it is another")
+        text = json.dumps(docker_json.to_docker(message), allow_nan=False)
+        again = docker_json.from_docker(kind, json.loads(text))
+        require(json.dumps(docker_json.to_docker(again)) == text, "written and read again it is another")
 
     def _piece(self, kind: type[Message], text: str) -> bytes:
         return bytes([KINDS.index(kind)]) + text.encode() if kind in KINDS else b""
@@ -158,13 +156,13 @@ PARSERS: Sequence[tuple[_Parser, str]] = [
     (lambda text: values.parse_moment(text, _MOMENT), "2026-01-02T03:04:05Z"),
     (values.natural_key, "web.10.a"),
     (values.familiar_image, "docker.io/library/nginx:1@sha256:" + "0" * 64),
-    (attachments.parse_port, "published=8080,target=80,protocol=udp,mode=host"),
-    (attachments.parse_port, "127.0.0.1:80-81:8080-8081/tcp"),
-    (attachments.parse_mount, 'type=volume,"src=a",dst=/b,volume-opt=type=nfs,readonly'),
-    (attachments.parse_network, "name=front,alias=db,driver-opt=a=b"),
-    (attachments.parse_secret, "source=key,target=/k,uid=1,mode=0400"),
-    (attachments.parse_ulimit, "nofile=1:2"),
-    (attachments.parse_extra_host, "db:10.0.0.1"),
+    (flag_parsers.parse_port, "published=8080,target=80,protocol=udp,mode=host"),
+    (flag_parsers.parse_port, "127.0.0.1:80-81:8080-8081/tcp"),
+    (flag_parsers.parse_mount, 'type=volume,"src=a",dst=/b,volume-opt=type=nfs,readonly'),
+    (flag_parsers.parse_network, "name=front,alias=db,driver-opt=a=b"),
+    (flag_parsers.parse_secret, "source=key,target=/k,uid=1,mode=0400"),
+    (flag_parsers.parse_ulimit, "nofile=1:2"),
+    (flag_parsers.parse_extra_host, "db:10.0.0.1"),
     (privileges.parse_device, "/dev/a:/dev/b:rw"),
     (privileges.parse_gpus, '"device=0,1",capabilities=utility,driver=x'),
     (ImageReference.parse, "localhost:5000/team/web:1@sha256:" + "0" * 64),

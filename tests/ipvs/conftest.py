@@ -20,8 +20,8 @@ from tests.ipvs.qemu import OUT, Kernel, why_not
 
 RESULTS = "SWARMLET_TEST_RESULTS"
 STORY = "test_story.py"
-SILENCE_SECONDS_MAX = 1800.0
-TEST_SECONDS_MAX = 600
+SILENCE_TIMEOUT_SECONDS = 1800.0
+TEST_TIMEOUT_SECONDS = 600
 _POLL_SECONDS = 0.2
 
 _kernel = pytest.StashKey["Inside"]()
@@ -38,7 +38,7 @@ class Inside:
         command = [
             sys.executable, "-m", "pytest", "-m", "ipvs or not ipvs",
             "-p", "no:cacheprovider", "-p", "pytest_asyncio.plugin", "-p", "pytest_timeout",
-            f"--timeout={TEST_SECONDS_MAX}", "--tb=short", *items,
+            f"--timeout={TEST_TIMEOUT_SECONDS}", "--tb=short", *items,
         ]  # fmt: skip
         # To import the others takes seconds there.
         environment = {RESULTS: str(OUT / self._results.name), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -46,16 +46,16 @@ class Inside:
 
     def outcome(self, item: str) -> tuple[str, str]:
         """Passed, failed or skipped, and the text that goes with it; waits for it."""
-        deadline, seen = time.monotonic() + SILENCE_SECONDS_MAX, 0
+        deadline, seen = time.monotonic() + SILENCE_TIMEOUT_SECONDS, 0
         while True:
             running = self._kernel.running
             reports = [json.loads(line) for line in self._results.read_text().split("\n")[:-1]]
             mine = [report for report in reports if report["nodeid"] == item]
             if mine and mine[-1]["when"] == "teardown":
-                told = [report for report in mine if report["outcome"] != "passed"] or mine
-                return told[0]["outcome"], told[0]["text"]
+                reported = [report for report in mine if report["outcome"] != "passed"] or mine
+                return reported[0]["outcome"], reported[0]["text"]
             if len(reports) > seen:
-                deadline, seen = time.monotonic() + SILENCE_SECONDS_MAX, len(reports)
+                deadline, seen = time.monotonic() + SILENCE_TIMEOUT_SECONDS, len(reports)
             if not running or self._silent or time.monotonic() > deadline:
                 self._silent = running
                 why = "it is silent" if running else "it ended"

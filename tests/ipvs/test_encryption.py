@@ -23,7 +23,7 @@ from swarmlet.network.netlink import xfrm
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay.encryption import can_encrypt, spi_of
 from swarmlet.network.overlay_spec import EncryptionKeys, KeyUse, Repairs
-from tests.network.hosts import ANSWER_SECONDS_MAX, UDP, Client, Host, echo_request
+from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, UDP, Client, Host, echo_request
 from tests.network.overlaying import VNI, Cluster, Container, Node, cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
@@ -289,7 +289,7 @@ def _count_lost(stop: threading.Event, lost: list[int]) -> None:
     """Asks for echoes until told to stop; notes how many were sent and how many are missing."""
     sent = 0
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as icmp:
-        icmp.settimeout(ANSWER_SECONDS_MAX)
+        icmp.settimeout(RESPONSE_TIMEOUT_SECONDS)
         answered: set[bytes] = set()
         while not stop.is_set() or sent < 1:
             sent += 1
@@ -314,7 +314,7 @@ def _fill_the_mtu(pair: Encrypted) -> None:
     def listen() -> socket.socket:
         listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         listener.bind(("0.0.0.0", 7778))
-        listener.settimeout(ANSWER_SECONDS_MAX)
+        listener.settimeout(RESPONSE_TIMEOUT_SECONDS)
         return listener
 
     def send() -> None:

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmlet.network.ingress import ipvs as ipvsports
+from swarmlet.network.ingress import ipvs as ipvs_ingress
 from swarmlet.network.ingress.backend import Forward, PortBackend
 from swarmlet.network.ingress.ipvs import CHAIN, IPVS
 from swarmlet.network.ingress.namespace import INNER_END, Names
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.routing_mesh import Ingress
-from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipvs import IpvsSocket, PortService, idle_tcp_seconds
 from swarmlet.network.netlink.namespaces import Namespace
 from tests.network.hosts import TCP, Client, again, segment
@@ -94,7 +94,7 @@ def backend() -> PortBackend:
 SERVICE = PortService(TCP, INNER_END.ip, PORT)
 
 
-def tell(command: ipvsnetlink.Command) -> None:
+def tell(command: ipvs_netlink.Command) -> None:
     with IpvsSocket() as ipvs:
         ipvs.run([command])
 
@@ -113,8 +113,8 @@ async def test_connections_outlive_their_port_for_a_while(
         await built.publish()
 
         assert again(held)[0] == "red"
-        later = time.monotonic() + ipvsports.LINGER_SECONDS
-        monkeypatch.setattr(ipvsports, "time", SimpleNamespace(monotonic=lambda: later))
+        later = time.monotonic() + ipvs_ingress.LINGER_SECONDS
+        monkeypatch.setattr(ipvs_ingress, "time", SimpleNamespace(monotonic=lambda: later))
         await built.publish(verify=True)
         with pytest.raises(ConnectionResetError):
             again(held)
@@ -134,8 +134,8 @@ async def test_idle_connections_to_ports_are_kept_for_an_hour_at_least(built: Me
 async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
     other = built.port(PORT + 1, "red", "green")
     await built.publish(built.port(PORT, "red"), other)
-    asked = built.address_of("one")
-    with built.client.connect(asked, PORT) as held, built.client.connect(asked, PORT) as idle:
+    requested = built.address_of("one")
+    with built.client.connect(requested, PORT) as held, built.client.connect(requested, PORT) as idle:
         again(held)
         for ports in ([], [other], [built.port(PORT + 1, "green", draining=["red"])]):
             await built.publish(built.port(PORT, "red"), *ports)
@@ -147,7 +147,7 @@ async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
     ("damage", "is_inside"),
     [
         (lambda: run("iptables -t nat -F OUTPUT"), False),
-        (lambda: tell(ipvsnetlink.delete_service(SERVICE)), True),
+        (lambda: tell(ipvs_netlink.delete_service(SERVICE)), True),
         (lambda: run("iptables -t nat -F POSTROUTING"), True),
         (lambda: run("sysctl -qw net.ipv4.vs.conntrack=0"), True),
     ],
@@ -169,9 +169,9 @@ async def test_what_somebody_else_broke_is_put_right(
 
     assert repaired["one"] >= 1
     assert repaired["two"] == 0
-    answer = ("red", str(node.address.ip))
-    assert built.client.ask(built.address_of("one"), PORT) == answer
-    assert Client(node.host).ask("127.0.0.1", PORT) == answer
+    response = ("red", str(node.address.ip))
+    assert built.client.send_request(built.address_of("one"), PORT) == response
+    assert Client(node.host).send_request("127.0.0.1", PORT) == response
     assert (await built.publish(port, verify=True))["one"] == 0
 
 
@@ -182,13 +182,13 @@ async def test_who_has_another_back_end_by_now_takes_out_all_of_this_one(built: 
         inside.call(lambda: IPVS.leave(names.link, inside=True))
         built.nodes["one"].host.run(lambda: IPVS.leave(names.link, inside=False))
 
-        assert inside.call(ipvsnetlink.services) == {}
+        assert inside.call(ipvs_netlink.services) == {}
         for place in (inside.call, built.nodes["one"].host.run):
             rules = place(lambda: subprocess.check_output(["iptables-save"], text=True))
             assert CHAIN not in rules
     built.replace_daemon("one")
     await built.publish(built.port(PORT, "red"))
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "red"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
 
 
 async def test_a_node_changes_to_nftables_and_back_and_resets_what_it_took_over(built: Mesh) -> None:
@@ -196,7 +196,7 @@ async def test_a_node_changes_to_nftables_and_back_and_resets_what_it_took_over(
     built.replace_daemon("one", NFTABLES)
     await built.publish(built.port(PORT, "red"))
     with closing(Namespace(built.names("one").namespace)) as inside:
-        assert inside.call(ipvsnetlink.services) == {}
+        assert inside.call(ipvs_netlink.services) == {}
 
     with built.client.connect(built.address_of("one"), PORT) as held:
         built.replace_daemon("one", IPVS)

@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.network.balancer.ipvs import CHAIN, IpvsBalancer, present_routes
 from swarmlet.network.netfilter.iptables import Iptables
-from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
 from swarmlet.network.netlink.ipvs import (
     MASQUERADE,
@@ -41,7 +41,7 @@ def iptables(*words: str) -> None:
 
 
 def listed(bench: Bench) -> dict[Service, Listed]:
-    return bench.caller.run(ipvsnetlink.services)
+    return bench.caller.run(ipvs_netlink.services)
 
 
 def lower_timeout() -> None:
@@ -94,7 +94,7 @@ class TestIpvs(BalancerConformance):
         assert bench.caller.run(present_routes) == {}
 
     def test_what_the_kernel_refuses_is_told_and_the_rest_is_done(self, bench: Bench) -> None:
-        add, delete = ipvsnetlink.add_service, ipvsnetlink.delete_service
+        add, delete = ipvs_netlink.add_service, ipvs_netlink.delete_service
 
         for commands, refused in (([add(7), delete(8), add(9)], 1), ([delete(7), delete(9), delete(8)], 1)):
             with pytest.raises(BalancerFailed, match=f"refused {refused} of 3 changes"):
@@ -103,7 +103,7 @@ class TestIpvs(BalancerConformance):
         assert listed(bench) == {}
 
     def test_services_and_rules_of_others_stay(self, bench: Bench) -> None:
-        bench.caller.run(lambda: tell(ipvsnetlink.add_service(7), ipvsnetlink.add_backend(7, ONE, 1)))
+        bench.caller.run(lambda: tell(ipvs_netlink.add_service(7), ipvs_netlink.add_backend(7, ONE, 1)))
         bench.caller.run(lambda: iptables("-A", "OUTPUT", "-d", "192.0.2.1", "-j", "DROP"))
 
         bench.sync(bench.service("one"))
@@ -113,7 +113,7 @@ class TestIpvs(BalancerConformance):
         assert list(listed(bench)) == [7]
         # Which fails when it is not there.
         bench.caller.run(lambda: iptables("-D", "OUTPUT", "-d", "192.0.2.1", "-j", "DROP"))
-        bench.caller.run(lambda: tell(ipvsnetlink.delete_service(7)))
+        bench.caller.run(lambda: tell(ipvs_netlink.delete_service(7)))
 
 
 class TestRepair:
@@ -131,10 +131,10 @@ class TestRepair:
     @pytest.mark.parametrize(
         ("damage", "services"),
         [
-            (lambda: tell(ipvsnetlink.delete_service(MARK)), 1),
-            (lambda: tell(ipvsnetlink.delete_backend(MARK, TWO)), 1),
-            (lambda: tell(ipvsnetlink.set_backend(MARK, TWO, 0)), 1),
-            (lambda: tell(ipvsnetlink.add_backend(MARK, (IPv4Address("10.99.0.77"), 0), 1)), 1),
+            (lambda: tell(ipvs_netlink.delete_service(MARK)), 1),
+            (lambda: tell(ipvs_netlink.delete_backend(MARK, TWO)), 1),
+            (lambda: tell(ipvs_netlink.set_backend(MARK, TWO, 0)), 1),
+            (lambda: tell(ipvs_netlink.add_backend(MARK, (IPv4Address("10.99.0.77"), 0), 1)), 1),
             (lambda: IpSet(CHAIN, ADDRESSES).change([IPv4Address(VIP)], {}), 1),
             (lambda: IpSet(CHAIN, ADDRESSES).change([], {IPv4Address("10.99.0.77"): 7}), 1),
             (lambda: iptables("-t", "mangle", "-D", CHAIN, "1"), 2),
@@ -152,13 +152,13 @@ class TestRepair:
     def test_what_somebody_else_broke_is_put_right(
         self, bench: Bench, damage: Callable[[], object], services: int
     ) -> None:
-        wanted = [bench.service("caller", "one", "two"), bench.service(vip=OTHER_VIP)]
-        bench.sync(*wanted)
+        desired = [bench.service("caller", "one", "two"), bench.service(vip=OTHER_VIP)]
+        bench.sync(*desired)
         bench.caller.run(damage)
 
-        repaired = bench.sync(*wanted, verify=True)
+        repaired = bench.sync(*desired, verify=True)
 
         assert repaired == services
         assert set(bench.who(6)) == {"caller", "one", "two"}
         assert bench.client.pings(OTHER_VIP)
-        assert bench.sync(*wanted, verify=True) == 0
+        assert bench.sync(*desired, verify=True) == 0

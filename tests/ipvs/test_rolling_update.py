@@ -12,7 +12,7 @@ import pytest
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -33,7 +33,7 @@ async def lab(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
         image = root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))
-    for name in ("UP_SECONDS_MAX", "READY_SECONDS_MAX"):
+    for name in ("UP_TIMEOUT_SECONDS", "READY_TIMEOUT_SECONDS"):
         monkeypatch.setattr(cluster, name, SLOW_SECONDS)
     with tempfile.TemporaryDirectory() as parent:
         directory, file = Path(parent, "lab"), Path(parent, "image.tar")
@@ -60,7 +60,7 @@ async def test_no_request_fails_in_a_rolling_update(lab: Lab) -> None:
     )
     urls = [f"http://{node.address}:{port}/" for node in lab.layout.nodes for port in PORTS]
 
-    async with Load(urls, rate=REQUESTS_PER_SECOND) as load:
+    async with LoadGenerator(urls, rate=REQUESTS_PER_SECOND) as load:
         await swarmlet("service", "update", "--no-resolve-image", "--env-add", "VERSION=2", "web")
 
     print(f"{load.outcome.total} requests, {load.outcome.failed} failed: {dict(load.outcome.bodies)}")  # noqa: T201

@@ -15,13 +15,13 @@ from ipaddress import IPv4Address, IPv4Interface
 import pytest
 
 from swarmlet.network.balancer.factory import choose_balancer
-from swarmlet.network.ingress import nftables as nftports
+from swarmlet.network.ingress import nftables
 from swarmlet.network.ingress.ipvs import IPVS
 from swarmlet.network.ingress.isolation import TargetPort, ingress_filter
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.routing_mesh import choose_backend
 from swarmlet.network.netfilter.libnftables import Nft
-from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import ipvs
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import VirtualService
 from tests.ipvs.test_encryption import ESP, A, B, Encrypted, generation
@@ -53,24 +53,26 @@ async def publish(built: Mesh, *tasks: str, draining: tuple[str, ...] = ()) -> N
 def no_request_fails(built: Mesh) -> Iterator[None]:
     """Asks at both ports of both nodes all the time: from before the block until after it."""
     outcomes: Counter[str] = Counter()
-    ended, asked = threading.Event(), threading.Event()
+    ended, requested = threading.Event(), threading.Event()
 
     def ask() -> None:
         while not ended.wait(PAUSE_SECONDS):
             try:
-                built.client.ask(built.address_of(random.choice(NODES)), random.choice((PORT, PRESERVING)))
+                built.client.send_request(
+                    built.address_of(random.choice(NODES)), random.choice((PORT, PRESERVING))
+                )
                 outcomes["answered"] += 1
             except OSError as error:
                 outcomes[repr(error)] += 1
-            asked.set()
+            requested.set()
 
     asking = threading.Thread(target=ask)
     asking.start()
     try:
-        asked.wait()
+        requested.wait()
         yield
-        asked.clear()
-        asked.wait()
+        requested.clear()
+        requested.wait()
     finally:
         ended.set()
         asking.join()
@@ -87,8 +89,11 @@ async def test_an_upgraded_node_changes_to_ipvs_without_losing_a_request(built: 
         own = IPv4Interface(f"{task.address}/24")
         task.host.run(lambda own=own: ingress_filter().write(own, [TargetPort("tcp", TARGET)]))
     await publish(built, "red")
-    asked = built.address_of("one")
-    with built.client.connect(asked, PORT) as held, built.client.connect(asked, PRESERVING) as preserved:
+    requested = built.address_of("one")
+    with (
+        built.client.connect(requested, PORT) as held,
+        built.client.connect(requested, PRESERVING) as preserved,
+    ):
         with no_request_fails(built):
             for node in NODES:
                 built.replace_daemon(node, IPVS)
@@ -97,21 +102,21 @@ async def test_an_upgraded_node_changes_to_ipvs_without_losing_a_request(built: 
         assert again(held) == ("red", str(built.nodes["one"].address.ip))
         assert again(preserved) == ("red", built.client.host.address)
     with closing(Namespace(built.names("one").namespace)) as inside:
-        assert {service.port for service in inside.call(ipvsnetlink.services)} == {PORT, PRESERVING}
+        assert {service.port for service in inside.call(ipvs.services)} == {PORT, PRESERVING}
         for place in (inside.call, built.nodes["one"].host.run):
-            assert place(lambda: Nft().listed(f"list table ip {nftports.TABLE}")) is None
+            assert place(lambda: Nft().listed(f"list table ip {nftables.TABLE}")) is None
 
 
 async def test_a_task_is_replaced_under_load_and_keeps_its_connections_while_it_drains(built: Mesh) -> None:
-    asked = built.address_of("one")
+    requested = built.address_of("one")
     await publish(built, "red", draining=("green",))
-    with built.client.connect(asked, PORT) as held, no_request_fails(built):
+    with built.client.connect(requested, PORT) as held, no_request_fails(built):
         await publish(built, "red", "green")
         await publish(built, "green", draining=("red",))
 
         assert again(held)[0] == "red"
-        assert built.client.ask(asked, PORT) == ("green", str(built.nodes["one"].address.ip))
-        assert built.client.ask(asked, PRESERVING) == ("green", built.client.host.address)
+        assert built.client.send_request(requested, PORT) == ("green", str(built.nodes["one"].address.ip))
+        assert built.client.send_request(requested, PRESERVING) == ("green", built.client.host.address)
 
 
 async def test_connections_to_a_task_that_is_gone_are_reset(built: Mesh) -> None:

@@ -112,9 +112,9 @@ def _ingress(node: Node) -> Ingress:
 async def test_a_service_address_leads_to_containers_of_both_nodes(two: TwoNodes, protocol: int) -> None:
     two.serve(HERE, THERE)
 
-    answers = [Client(two.here).ask(VIP, TARGET, protocol) for _ in range(4)]
+    responses = [Client(two.here).send_request(VIP, TARGET, protocol) for _ in range(4)]
 
-    assert sorted(answers) == sorted([(each.address, HERE.address) for each in (HERE, THERE)] * 2)
+    assert sorted(responses) == sorted([(each.address, HERE.address) for each in (HERE, THERE)] * 2)
     assert Client(two.here).pings(VIP)
 
 
@@ -125,7 +125,7 @@ async def test_a_container_of_another_node_drains_and_is_gone(two: TwoNodes) -> 
 
         two.serve(HERE, draining=[THERE])
 
-        assert {Client(two.here).ask(VIP, TARGET)[0] for _ in range(3)} == {HERE.address}
+        assert {Client(two.here).send_request(VIP, TARGET)[0] for _ in range(3)} == {HERE.address}
         assert again(held)[0] == THERE.address
     two.serve()
     with pytest.raises(ConnectionRefusedError):
@@ -141,9 +141,9 @@ async def test_a_port_of_one_node_is_answered_by_a_container_of_the_other(
     await two.publish(THERE, protocol=kind)
 
     for node, place in PLACES.items():
-        answer = (THERE.address, place.address)
-        assert two.outside.ask(two.address_of(node), PORT, protocol) == answer
-        assert Client(two.made.segment.hosts[node]).ask("127.0.0.1", PORT, protocol) == answer
+        response = (THERE.address, place.address)
+        assert two.outside.send_request(two.address_of(node), PORT, protocol) == response
+        assert Client(two.made.segment.hosts[node]).send_request("127.0.0.1", PORT, protocol) == response
 
 
 async def test_a_port_drains_and_refuses(two: TwoNodes) -> None:
@@ -170,8 +170,8 @@ async def test_the_server_on_the_other_node_sees_the_client_where_the_port_asks_
     await two.publish(THERE, preserves_source=True)
 
     for node in PLACES:
-        answer = (THERE.address, two.outside.host.address)
-        assert two.outside.ask(two.address_of(node), PORT) == answer
+        response = (THERE.address, two.outside.host.address)
+        assert two.outside.send_request(two.address_of(node), PORT) == response
     there.run(paths.close)
 
 

@@ -9,13 +9,13 @@ from ipaddress import IPv4Address
 import pytest
 
 from swarmlet.network.balancer.ipvs import IpvsBalancer
-from swarmlet.network.desired_state import Intended
+from swarmlet.network.desired_state import DesiredState
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
-from swarmlet.network.sandbox import Sandbox, Wanted
+from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.sandboxes import VipTraffic
 from swarmlet.network.traffic import AtAddress, Traffic
-from tests.network.hosts import ANSWER_SECONDS_MAX, Client, Host, segment
+from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, Client, Host, segment
 from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read
 
 pytestmark = pytest.mark.root
@@ -27,7 +27,7 @@ PACKETS_MIN = 3
 HEADERS_BYTES = 40
 
 
-async def opened(host: Host, intended: Intended) -> Sandbox:
+async def opened(host: Host, desired: DesiredState) -> Sandbox:
     """The host as a container on the network."""
     rng = random.Random(1)
     sandbox = Sandbox(
@@ -39,42 +39,42 @@ async def opened(host: Host, intended: Intended) -> Sandbox:
     )
     sandbox.admit("n1", IPv4Address(host.address), None)
     await sandbox.open()
-    await sandbox.sync(lambda: Wanted(intended.virtual_services(sandbox.callers)), verify=False)
+    await sandbox.sync(lambda: SandboxSpec(desired.virtual_services(sandbox.callers)), verify=False)
     return sandbox
 
 
 async def test_a_services_total_is_that_of_all_callers_and_outlives_them() -> None:
-    intended = read(make_table(make_service(make_endpoint("t1", "there", "10.99.0.1"), vip=f"{VIP}/24")))
+    desired = read(make_table(make_service(make_endpoint("t1", "there", "10.99.0.1"), vip=f"{VIP}/24")))
     calls = VipTraffic()
     with segment("server", "one", "two") as made:
         server, one, two = made.hosts.values()
         made.serve(server, PORT)
-        sandboxes = [await opened(host, intended) for host in (one, two)]
+        sandboxes = [await opened(host, desired) for host in (one, two)]
 
         async def counted(connections: int) -> Traffic:
             """IPVS adds up every two seconds, maybe in the middle of a connection."""
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 while True:
-                    total = (await calls.traffic(sandboxes, intended)).get(WEB, Traffic())
+                    total = (await calls.traffic(sandboxes, desired)).get(WEB, Traffic())
                     packets = min(total.received_packets, total.sent_packets)
                     if total.connections >= connections and packets >= PACKETS_MIN * connections:
                         return total
                     await asyncio.sleep(0.05)
 
         try:
-            assert await calls.traffic(sandboxes, intended) == {}
+            assert await calls.traffic(sandboxes, desired) == {}
             for host in (one, one, two):
-                assert Client(host).ask(VIP, PORT)[0] == "server"
+                assert Client(host).send_request(VIP, PORT)[0] == "server"
             first = await counted(3)
 
             await sandboxes.pop().close()
-            Client(one).ask(VIP, PORT)
+            Client(one).send_request(VIP, PORT)
             second = await counted(4)
 
             # As a daemon that comes anew.
             await sandboxes.pop().close()
-            sandboxes.append(await opened(one, intended))
-            third = (await calls.traffic(sandboxes, intended))[WEB]
+            sandboxes.append(await opened(one, desired))
+            third = (await calls.traffic(sandboxes, desired))[WEB]
         finally:
             for sandbox in sandboxes:
                 await sandbox.close()

@@ -51,7 +51,7 @@ class Bench:
             self.segment.serve(self.segment.hosts[name], port, protocol, self.family)
 
     def who(self, times: int = 1, *, vip: str = VIP, port: int = PORT, protocol: int = TCP) -> list[str]:
-        return [self.client.ask(self.at(vip), port, protocol)[0] for _ in range(times)]
+        return [self.client.send_request(self.at(vip), port, protocol)[0] for _ in range(times)]
 
 
 class BalancerConformance:
@@ -117,7 +117,7 @@ class BalancerConformance:
         bench.serve("one")
         bench.sync(bench.service("one"))
 
-        assert bench.client.ask(bench.at(VIP), PORT) == ("one", str(bench.address("caller")))
+        assert bench.client.send_request(bench.at(VIP), PORT) == ("one", str(bench.address("caller")))
 
     def test_a_replica_reaches_its_own_service(self, bench: Bench) -> None:
         bench.serve("caller", "one")

@@ -21,8 +21,8 @@ from typing import TypeVar
 
 from swarmlet.network.netlink.namespaces import Namespace
 
-ANSWER_SECONDS_MAX = 10.0
-PING_SECONDS_MAX, PINGS_MAX = 1.0, 3
+RESPONSE_TIMEOUT_SECONDS = 10.0
+PING_TIMEOUT_SECONDS, PINGS_MAX = 1.0, 3
 """An interface that has just come up may lose the first."""
 TCP, UDP, SCTP = socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_SCTP
 
@@ -155,7 +155,7 @@ class Server:
 
     def stop(self) -> None:
         self._wake.send(b"x")
-        self._thread.join(ANSWER_SECONDS_MAX)
+        self._thread.join(RESPONSE_TIMEOUT_SECONDS)
         for each in (self._listener, self._wake, self._woken):
             each.close()
 
@@ -202,7 +202,7 @@ class Client:
 
         def connect() -> socket.socket:
             connection = socket.socket(family_of(address), kind, protocol)
-            connection.settimeout(ANSWER_SECONDS_MAX)
+            connection.settimeout(RESPONSE_TIMEOUT_SECONDS)
             try:
                 connection.connect((address, port))
             except BaseException:
@@ -212,7 +212,7 @@ class Client:
 
         return self.host.run(connect)
 
-    def ask(self, address: str, port: int, protocol: int = TCP) -> tuple[str, str]:
+    def send_request(self, address: str, port: int, protocol: int = TCP) -> tuple[str, str]:
         """Who answers on a new connection, and what address he sees."""
         with self.connect(address, port, protocol) as connection:
             return again(connection)
@@ -223,7 +223,7 @@ class Client:
         def ping6() -> bool:
             with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as icmp:
                 icmp.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
-                icmp.settimeout(PING_SECONDS_MAX)
+                icmp.settimeout(PING_TIMEOUT_SECONDS)
                 # The kernel computes the checksum.
                 number = next(_numbers) & 0xFFFF
                 icmp.sendto(struct.pack("!BBHHH", 128, 0, 0, number, 1), (address, 0))
@@ -235,7 +235,7 @@ class Client:
         def ping() -> bool:
             with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as icmp:
                 icmp.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-                icmp.settimeout(PING_SECONDS_MAX)
+                icmp.settimeout(PING_TIMEOUT_SECONDS)
                 # An id of its own: conntrack takes equal ones for one flow.
                 request = echo_request(next(_numbers) & 0xFFFF, 1)
                 icmp.sendto(request, (address, 0))

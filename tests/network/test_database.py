@@ -107,8 +107,8 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     lab.mend()
     shop.assert_serves_all_rows_on(home)
 
-    said = lab.swarmlet("node", "update", "--availability", "drain", home, errors=True)
-    assert "the node has the pinned volume shop_data" in said
+    output = lab.swarmlet("node", "update", "--availability", "drain", home, errors=True)
+    assert "the node has the pinned volume shop_data" in output
     waits("drained")
     lab.swarmlet("stack", "rm", "shop")
     lab.swarmlet("node", "update", "--availability", "active", home)
@@ -119,9 +119,9 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
 def test_database_moves_and_its_old_copy_stays_until_it_is_removed(shop):
     lab, source, target = shop.lab, shop.home(), shop.free_node()
 
-    said = lab.swarmlet("volume", "move", "shop_data", target, timeout=180)
+    output = lab.swarmlet("volume", "move", "shop_data", target, timeout=180)
 
-    assert f"swarmlet volume rm --node {source} shop_data" in said
+    assert f"swarmlet volume rm --node {source} shop_data" in output
     shop.assert_serves_all_rows_on(target)
     assert shop.copies() == {source: "", target: "pinned"}
     (found,) = json.loads(lab.swarmlet("volume", "inspect", "shop_data"))

@@ -16,9 +16,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
-from swarmlet.lab import rootfs as roots
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab import hosts, rootfs
+from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -45,7 +44,7 @@ class Story:
 
     async def answers(self, port: int) -> int:
         """How many of the hosts answer at a published port."""
-        return (await Load(self.urls(port), rate=1, timeout=2.0).once()).ok
+        return (await LoadGenerator(self.urls(port), rate=1, timeout=2.0).once()).ok
 
 
 def is_there(root: Path) -> bool:
@@ -67,7 +66,7 @@ def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))
     # Installs what Swarmlet needs there, which may take longer than a command should.
-    roots.prepare(root)
+    rootfs.prepare(root)
     made = ("--managers", "1", "--workers", "2", "--hosts", "--root", str(root))
     with running_lab(*made, runtime="auto") as commands:
         commands.lab("image", "load", str(file), "--name", IMAGE)
@@ -108,9 +107,9 @@ async def test_a_service_answers_by_its_name_and_at_its_port_on_every_host(story
     addresses = {each["Addr"].partition("/")[0] for each in service["Endpoint"]["VirtualIPs"]}
     for node in NODES:
         guest = ("docker", "run", "--rm", "--network", "front", IMAGE, "busybox", "sh", "-c")
-        said = story.on(node, *guest, "busybox nslookup web; busybox wget -q -O - http://web/")
-        assert any(f"Address: {address}\n" in said for address in addresses), said
-        assert said.splitlines()[-1].startswith("1 "), said
+        output = story.on(node, *guest, "busybox nslookup web; busybox wget -q -O - http://web/")
+        assert any(f"Address: {address}\n" in output for address in addresses), output
+        assert output.splitlines()[-1].startswith("1 "), output
     assert await story.answers(8080) == len(NODES)
 
 
@@ -122,7 +121,7 @@ async def test_its_published_port_can_be_changed(story: Story) -> None:
 
 
 async def test_no_request_is_lost_while_it_is_updated(story: Story) -> None:
-    async with Load(story.urls(8090), rate=REQUESTS_PER_SECOND) as load:
+    async with LoadGenerator(story.urls(8090), rate=REQUESTS_PER_SECOND) as load:
         update = ("service", "update", "--env-add", "VERSION=2", "web")
         await asyncio.to_thread(story.commands.swarmlet, *update)
 
@@ -134,9 +133,9 @@ def test_a_command_runs_in_a_task_and_what_tasks_say_is_read(story: Story) -> No
     talk = ("sh", "-c", "echo hello from $(hostname); exec sleep 3600")
     story.commands.create("talker", "--hostname", "{{.Node.Hostname}}", IMAGE, *talk, replicas=len(NODES))
 
-    said = {story.commands.swarmlet("service", "exec", f"talker.{slot}", "hostname") for slot in (1, 2, 3)}
+    output = {story.commands.swarmlet("service", "exec", f"talker.{slot}", "hostname") for slot in (1, 2, 3)}
 
-    assert said == {f"{node}\n" for node in NODES}
+    assert output == {f"{node}\n" for node in NODES}
     logs = ("service", "logs", "--raw", "talker")
     story.commands.until(
         lambda: (

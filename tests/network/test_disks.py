@@ -59,11 +59,11 @@ class Host:
         config.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": ":5000"}}))
         self.registry_pid = self.run(f"docker-registry serve {config} >/dev/null 2>&1 & echo $!")
 
-        def answers():
+        def responses():
             with suppress(requests.ConnectionError):
                 return self.http.get(self.url).ok
 
-        self.lab.until(answers, "the registry")
+        self.lab.until(responses, "the registry")
 
     def push(self, number):
         """A new image. Every other one is named with its digest, as the command line does that."""

@@ -16,9 +16,9 @@ from dnslib import RCODE, DNSRecord
 from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.networks import RESOLVER_ADDRESS
-from swarmlet.network.attachments import Joined
+from swarmlet.network.attachments import Endpoint
 from swarmlet.network.table import EndpointTable
-from swarmlet.node.dns_fallback import Deputy
+from swarmlet.node.dns_fallback import DnsFallback
 from tests.network.hosts import Host, can_make_namespaces, segment
 
 pytestmark = [
@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.skipif(not can_make_namespaces(), reason="network namespaces need root"),
 ]
 
-SECONDS_MAX = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def notes(tmp_path: Path, container: Host) -> tuple[Path, Path]:
     endpoints = tmp_path / "endpoints"
     TableFile(endpoints, BOOT_ID.read_text().strip()).save(EndpointTable([service], {"n1": network}))
     attachments = tmp_path / "attachments.json"
-    joined = Joined("endpoint", "n1", "10.0.1.3/24", str(container.namespace.path), asks_others=False)
+    joined = Endpoint("endpoint", "n1", "10.0.1.3/24", str(container.namespace.path), asks_others=False)
     attachments.write_text(json.dumps({"networks": {}, "joined": [asdict(joined)]}))
     return attachments, endpoints
 
@@ -56,11 +56,11 @@ def resolve(name: str) -> list[str] | None:
         asking.connect((RESOLVER_ADDRESS, 53))
         try:
             asking.send(DNSRecord.question(name).pack())
-            answer = DNSRecord.parse(asking.recv(4096))
+            response = DNSRecord.parse(asking.recv(4096))
         except (ConnectionRefusedError, TimeoutError):
             return None
-    assert answer.header.rcode == RCODE.NOERROR
-    return [str(record.rdata) for record in answer.rr]
+    assert response.header.rcode == RCODE.NOERROR
+    return [str(record.rdata) for record in response.rr]
 
 
 def start_deputy(notes: tuple[Path, Path]) -> subprocess.Popen[bytes]:
@@ -71,19 +71,19 @@ def start_deputy(notes: tuple[Path, Path]) -> subprocess.Popen[bytes]:
 def test_names_are_answered_from_the_daemons_end_until_the_next_has_a_deputy(
     notes: tuple[Path, Path], container: Host
 ) -> None:
-    with start_deputy(notes) as deputy:
-        assert deputy.stdin is not None and deputy.stderr is not None
-        deputy.stdin.close()
+    with start_deputy(notes) as dns_fallback:
+        assert dns_fallback.stdin is not None and dns_fallback.stderr is not None
+        dns_fallback.stdin.close()
         # That it begins is what it says first.
-        assert b"answering DNS queries in its place" in deputy.stderr.readline()
+        assert b"answering DNS queries in its place" in dns_fallback.stderr.readline()
         found = None
-        while found is None and deputy.poll() is None:
+        while found is None and dns_fallback.poll() is None:
             found = container.run(lambda: resolve("web"))
 
         assert found == ["10.0.1.2"]
 
         with start_deputy(notes) as successor:
-            assert deputy.wait(SECONDS_MAX) == 0
+            assert dns_fallback.wait(TIMEOUT_SECONDS) == 0
             successor.kill()
     assert container.run(lambda: resolve("web")) is None
 
@@ -91,7 +91,7 @@ def test_names_are_answered_from_the_daemons_end_until_the_next_has_a_deputy(
 def test_a_daemon_that_stops_hands_names_over_without_a_gap(
     notes: tuple[Path, Path], container: Host
 ) -> None:
-    Deputy(*notes).take_over()
+    DnsFallback(*notes).take_over()
 
     assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
     with start_deputy(notes) as successor:
@@ -104,7 +104,7 @@ def test_without_containers_there_is_nothing_to_do(notes: tuple[Path, Path]) -> 
     attachments, _ = notes
     attachments.write_text('{"networks": {}, "joined": []}')
 
-    with start_deputy(notes) as deputy:
-        deputy.communicate(timeout=SECONDS_MAX)
+    with start_deputy(notes) as dns_fallback:
+        dns_fallback.communicate(timeout=TIMEOUT_SECONDS)
 
-        assert deputy.returncode == 0
+        assert dns_fallback.returncode == 0

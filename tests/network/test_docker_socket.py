@@ -60,13 +60,15 @@ class Host:
     def on(self, *command: str) -> str:
         return self.commands.lab("exec", NODE, "--", *command).strip()
 
-    def until(self, answer, what):
-        return self.commands.until(answer, what, timeout=WAIT_SECONDS)
+    def until(self, response, what):
+        return self.commands.until(response, what, timeout=WAIT_SECONDS)
 
     def container(self, name: str) -> str:
         return self.until(lambda: self.engine.containers(filters={"name": name}), f"{name} runs")[0]["Id"]
 
-    def ask(self, name: str, path: str = "/var/run/docker.sock", *, user: int = 0, group: int = 0) -> str:
+    def send_request(
+        self, name: str, path: str = "/var/run/docker.sock", *, user: int = 0, group: int = 0
+    ) -> str:
         """The status of a request for the swarm's services at a container's socket, or the error."""
         pid = self.engine.inspect_container(self.container(name))["State"]["Pid"]
         return self.on("python3", "-c", ASK, str(pid), path, str(user), str(group))
@@ -116,16 +118,16 @@ def host() -> Iterator[Host]:
 def test_a_task_that_mounts_the_engines_socket_gets_the_swarms_unless_it_opts_out(host: Host) -> None:
     stored = ("service", "inspect", "-f", "{{(index .Spec.TaskTemplate.ContainerSpec.Mounts 0).Source}}")
 
-    assert [host.ask("agent"), host.ask("agent", "/host/docker.sock")] == ["200", "200"]
-    assert host.ask("bare") == "503"
+    assert [host.send_request("agent"), host.send_request("agent", "/host/docker.sock")] == ["200", "200"]
+    assert host.send_request("bare") == "503"
     assert host.commands.swarmlet(*stored, "agent").strip() == "//var/run/docker.sock"
 
 
 def test_users_in_the_container_need_the_group_of_the_engines_socket(host: Host) -> None:
     group = (host.node.directory / "docker.sock").stat().st_gid
 
-    assert host.ask("agent", user=100, group=group) == "200"
-    assert host.ask("agent", user=100, group=101) == "Permission denied"
+    assert host.send_request("agent", user=100, group=group) == "200"
+    assert host.send_request("agent", user=100, group=101) == "Permission denied"
     assert host.node.docker_socket.stat().st_mode & 0o077 == 0
 
 
@@ -138,7 +140,7 @@ def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:
         # It needs no library, but the loader.
         for loader in Path("/").glob("lib*/ld-linux*"):
             tar.add(loader)
-    with closing(docker.APIClient(host.lab.ground.engine_url(host.node), timeout=300)) as engine:
+    with closing(docker.APIClient(host.lab.backend.engine_url(host.node), timeout=300)) as engine:
         entrypoint = f'ENTRYPOINT ["/traefik", {TRAEFIK_FLAGS}]'
         engine.import_image_from_data(image.getvalue(), "traefik", "v3", changes=[entrypoint])
         engine.import_image_from_data(root_file_system(), "traefik/whoami", changes=[f"CMD {WHOAMI}"])
@@ -168,17 +170,17 @@ def test_clients_wait_through_a_restart_of_the_daemon_and_containers_keep_their_
 
         assert "agent" in [service["Spec"]["Name"] for service in of_docker.result()]
         assert "agent" in of_swarmlet.result()
-    assert [host.ask("agent"), host.ask("plain")] == ["200", "200"]
+    assert [host.send_request("agent"), host.send_request("plain")] == ["200", "200"]
     host.assert_traefik_follows(f"after-signal-{number}")
     assert [host.container(name) for name in names] == before
 
 
 def test_the_socket_works_after_a_restart_of_the_engine(host: Host) -> None:
     host.on("sh", "-c", "pid=$(cat /run/docker.pid); kill $pid; tail --pid=$pid -f /dev/null")
-    assert not engines.engine_answers(host.node.directory / "docker.sock")
+    assert not engines.engine_responds(host.node.directory / "docker.sock")
     host.commands.lab("start", NODE)
 
-    assert [host.ask("agent"), host.ask("plain")] == ["200", "200"]
+    assert [host.send_request("agent"), host.send_request("plain")] == ["200", "200"]
     host.assert_traefik_follows("after-the-engine")
 
 
@@ -186,7 +188,7 @@ def test_at_boot_the_socket_is_there_before_the_engine_starts_containers(host: H
     host.commands.lab("kill", NODE)
     host.commands.lab("start", NODE)
 
-    assert [host.ask("plain"), host.ask("agent")] == ["200", "200"]
+    assert [host.send_request("plain"), host.send_request("agent")] == ["200", "200"]
     host.assert_traefik_follows("after-the-boot")
 
 
@@ -199,6 +201,6 @@ def test_a_task_is_replaced_if_its_socket_was(host: Host) -> None:
     host.commands.lab("start", NODE)
 
     host.until(lambda: host.container("agent") != before, "another task")
-    assert host.ask("agent") == "200"
+    assert host.send_request("agent") == "200"
     assert "mounted was replaced" in host.commands.swarmlet("service", "ps", "--no-trunc", "agent")
     assert host.container("bare") == other

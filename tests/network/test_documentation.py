@@ -23,9 +23,9 @@ from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
-COMMAND_SECONDS_MAX = 60.0
-SHOWN_SECONDS_MAX = 30.0
-LOOK_SECONDS = 0.1
+COMMAND_TIMEOUT_SECONDS = 60.0
+SHOWN_TIMEOUT_SECONDS = 30.0
+POLL_SECONDS = 0.1
 READER = "manager1"
 """Where commands are typed that are about no container."""
 APPLETS = ("nslookup", "ping")
@@ -56,7 +56,7 @@ class Reader:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=COMMAND_SECONDS_MAX,
+            timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
 
@@ -67,13 +67,13 @@ class Reader:
             done = self.run(command, node)
             assert done.returncode == 0, f"{command}{done.stdout}"
             return
-        deadline = time.monotonic() + SHOWN_SECONDS_MAX
+        deadline = time.monotonic() + SHOWN_TIMEOUT_SECONDS
         # Nodes hear of a new service a moment after its tasks run.
         while not typed.shows(printed := self.run(command, node).stdout):
             assert time.monotonic() < deadline, (
                 f"{command}{printed}\nis not as the page has it:\n{typed.shown}"
             )
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def located(self, command: str) -> tuple[str, str]:
         """The host that has the container which the command names, and the command with its whole name."""

@@ -42,16 +42,20 @@ class HostsLab:
 
     def containers(self, node: str) -> dict[str, str]:
         """Name and state of all containers of a host, by the word of its engine."""
-        found = self.ask(node, lambda engine: engine.containers(all=True))
+        found = self.send_request(node, lambda engine: engine.containers(all=True))
         return {each["Names"][0]: each["State"] for each in found}
 
     def running(self, node: str) -> list[str]:
         return [name for name, state in self.containers(node).items() if state == "running"]
 
     def images(self, node: str) -> set[str]:
-        return {tag for each in self.ask(node, lambda engine: engine.images()) for tag in each["RepoTags"]}
+        return {
+            tag
+            for each in self.send_request(node, lambda engine: engine.images())
+            for tag in each["RepoTags"]
+        }
 
-    def ask(self, node: str, question: Any) -> Any:
+    def send_request(self, node: str, question: Any) -> Any:
         engine = docker.APIClient(f"unix://{self.commands.directory / node / 'docker.sock'}", version="auto")
         try:
             return question(engine)
@@ -123,9 +127,9 @@ def test_a_secret_is_in_the_memory_of_its_users_host_alone(lab: HostsLab) -> Non
     )
     lab.commands.create("reader", "--constraint", "node.hostname==manager2", *secret, IMAGE, "sh", "-c", read)
 
-    wanted = [f"{hashlib.sha256(password.encode()).hexdigest()}  /run/secrets/password", "100 101 400"]
+    desired = [f"{hashlib.sha256(password.encode()).hexdigest()}  /run/secrets/password", "100 101 400"]
     lab.commands.until(
-        lambda: lab.commands.swarmlet("service", "logs", "--raw", "reader").splitlines() == wanted,
+        lambda: lab.commands.swarmlet("service", "logs", "--raw", "reader").splitlines() == desired,
         "the secret in the container",
     )
     # The hosts' state, logs, engines and containers; a host's memory is the machine's.
@@ -133,7 +137,7 @@ def test_a_secret_is_in_the_memory_of_its_users_host_alone(lab: HostsLab) -> Non
     assert held.is_relative_to(canary.MEMORY) and lab.commands.tasks("reader")[0]["ID"] in held.parts
     assert canary.processes_with(password) == []
     for node in NODES:
-        inspected = lab.ask(
+        inspected = lab.send_request(
             node, lambda engine: [engine.inspect_container(c["Id"]) for c in engine.containers(all=True)]
         )
         assert inspected and password not in str(inspected)
@@ -223,7 +227,7 @@ def test_start_brings_back_what_died_alone_on_a_host_that_lives(lab: HostsLab) -
 
     lab.commands.lab("start", victim)
 
-    assert lab.ask(victim, lambda engine: engine.ping())
+    assert lab.send_request(victim, lambda engine: engine.ping())
     assert lab.here.daemon_pids(victim) <= first
     assert "running already" in lab.commands.lab("start", victim, fails=True)
 

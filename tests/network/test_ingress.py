@@ -25,7 +25,7 @@ from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.traffic import Traffic
 from tests.network.hosts import (
-    ANSWER_SECONDS_MAX,
+    RESPONSE_TIMEOUT_SECONDS,
     SCTP,
     UDP,
     Client,
@@ -64,8 +64,8 @@ async def test_a_port_is_reached_on_every_node_and_the_server_sees_that_node(bui
     await built.publish(built.port(PORT, "red"))
 
     for name in NODES:
-        answer = built.client.ask(built.address_of(name), PORT)
-        assert answer == ("red", str(built.nodes[name].address.ip))
+        response = built.client.send_request(built.address_of(name), PORT)
+        assert response == ("red", str(built.nodes[name].address.ip))
 
 
 async def test_the_server_sees_the_client_itself_where_the_port_asks_for_it(built: Mesh) -> None:
@@ -75,9 +75,9 @@ async def test_the_server_sees_the_client_itself_where_the_port_asks_for_it(buil
     )
 
     for name in NODES:
-        answer = ("red", built.client.host.address)
-        assert built.client.ask(built.address_of(name), PORT) == answer
-        assert built.client.ask(built.address_of(name), PORT, UDP) == answer
+        response = ("red", built.client.host.address)
+        assert built.client.send_request(built.address_of(name), PORT) == response
+        assert built.client.send_request(built.address_of(name), PORT, UDP) == response
 
 
 async def test_a_client_that_came_before_the_way_back_is_answered_when_it_asks_again(built: Mesh) -> None:
@@ -90,11 +90,11 @@ async def test_a_client_that_came_before_the_way_back_is_answered_when_it_asks_a
         await node.ingress.sync(IngressNetwork(NETWORK_ID, node.address), {str(port): port})
 
     with ThreadPoolExecutor(1) as clients:
-        asked = clients.submit(built.client.ask, built.address_of("one"), PORT)
+        requested = clients.submit(built.client.send_request, built.address_of("one"), PORT)
         await asyncio.to_thread(task.host.run, until_half_open)
         built.give_way_back(task)
 
-        assert asked.result() == ("green", built.client.host.address)
+        assert requested.result() == ("green", built.client.host.address)
     task.host.run(lambda: Nft().run("delete table ip other"))
 
 
@@ -109,9 +109,9 @@ async def test_one_port_of_a_client_reaches_the_same_task_through_two_nodes(buil
 async def test_one_port_may_preserve_the_source_and_another_not(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red", preserves_source=True), built.port(PORT + 1, "red"))
 
-    asked = built.address_of("one")
-    assert built.client.ask(asked, PORT) == ("red", built.client.host.address)
-    assert built.client.ask(asked, PORT + 1) == ("red", str(built.nodes["one"].address.ip))
+    requested = built.address_of("one")
+    assert built.client.send_request(requested, PORT) == ("red", built.client.host.address)
+    assert built.client.send_request(requested, PORT + 1) == ("red", str(built.nodes["one"].address.ip))
 
 
 @pytest.mark.parametrize("preserves_source", [False, True])
@@ -128,8 +128,8 @@ async def test_a_node_reaches_ports_by_its_own_addresses_and_by_loopback(
     for name in NODES:
         itself = Client(built.nodes[name].host)
         for address in (itself.host.address, "127.0.0.1", "172.18.0.1"):
-            assert itself.ask(address, PORT)[0] == "red"
-            assert itself.ask(address, PORT, UDP)[0] == "red"
+            assert itself.send_request(address, PORT)[0] == "red"
+            assert itself.send_request(address, PORT, UDP)[0] == "red"
 
 
 @pytest.mark.parametrize("preserves_source", [False, True])
@@ -140,7 +140,7 @@ async def test_containers_and_the_tasks_themselves_reach_ports(
 
     for client in (container, Client(built.tasks["red"].host)):
         for address in ("172.18.0.1", built.address_of("one"), built.address_of("two")):
-            assert client.ask(address, PORT)[0] == "red"
+            assert client.send_request(address, PORT)[0] == "red"
 
 
 async def test_what_goes_through_a_port_is_counted_whichever_task_serves_it(built: Mesh) -> None:
@@ -150,9 +150,9 @@ async def test_what_goes_through_a_port_is_counted_whichever_task_serves_it(buil
     for task in ("red", "green"):
         await built.publish(built.port(PORT + 7, task), udp)
         for _ in range(2):
-            assert built.client.ask(built.address_of("one"), PORT + 7)[0] == task
+            assert built.client.send_request(built.address_of("one"), PORT + 7)[0] == task
     # IPVS adds up every two seconds.
-    deadline, web = time.monotonic() + ANSWER_SECONDS_MAX, Traffic()
+    deadline, web = time.monotonic() + RESPONSE_TIMEOUT_SECONDS, Traffic()
     while web.connections < 4 and time.monotonic() < deadline:
         counted = await built.nodes["one"].ingress.traffic(services)
         web, names = counted["web", f"{PORT + 7}/tcp"], counted["names", f"{PORT + 7}/udp"]
@@ -167,17 +167,17 @@ async def test_what_goes_through_a_port_is_counted_whichever_task_serves_it(buil
 async def test_connections_go_to_every_task_in_turn(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red", "green"))
 
-    asked = [built.client.ask(built.address_of("one"), PORT)[0] for _ in range(4)]
+    requested = [built.client.send_request(built.address_of("one"), PORT)[0] for _ in range(4)]
 
-    assert sorted(asked) == ["green", "green", "red", "red"]
+    assert sorted(requested) == ["green", "green", "red", "red"]
 
 
 async def test_udp_is_published(built: Mesh) -> None:
     await built.publish(built.port(PORT, "green", protocol=pb.PORT_PROTOCOL_UDP))
 
-    answer = built.client.ask(built.address_of("one"), PORT, UDP)
+    response = built.client.send_request(built.address_of("one"), PORT, UDP)
 
-    assert answer == ("green", str(built.nodes["one"].address.ip))
+    assert response == ("green", str(built.nodes["one"].address.ip))
 
 
 async def test_sctp_is_published(built: Mesh) -> None:
@@ -187,9 +187,9 @@ async def test_sctp_is_published(built: Mesh) -> None:
         pytest.skip(f"this kernel has no SCTP: {error}")
     await built.publish(built.port(PORT, "green", protocol=pb.PORT_PROTOCOL_SCTP))
 
-    answer = built.client.ask(built.address_of("one"), PORT, SCTP)
+    response = built.client.send_request(built.address_of("one"), PORT, SCTP)
 
-    assert answer == ("green", str(built.nodes["one"].address.ip))
+    assert response == ("green", str(built.nodes["one"].address.ip))
 
 
 async def test_without_a_task_callers_are_refused_at_once(built: Mesh) -> None:
@@ -246,7 +246,7 @@ async def test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones(
         assert again(held)[0] == "red"
 
         await built.publish(built.port(PORT, "green", draining=["red"], preserves_source=preserves_source))
-        assert {built.client.ask(built.address_of("one"), PORT)[0] for _ in range(3)} == {"green"}
+        assert {built.client.send_request(built.address_of("one"), PORT)[0] for _ in range(3)} == {"green"}
         assert again(held)[0] == "red"
 
         await built.publish(built.port(PORT, draining=["red"], preserves_source=preserves_source))
@@ -276,8 +276,8 @@ async def test_a_port_on_one_address_is_published_there_alone(built: Mesh, conta
         built.port(PORT + 1, "red", host_address="127.0.0.1"),
     )
 
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "red"
-    assert Client(built.nodes["one"].host).ask("127.0.0.1", PORT + 1)[0] == "red"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
+    assert Client(built.nodes["one"].host).send_request("127.0.0.1", PORT + 1)[0] == "red"
     for client, address, port in (
         (built.client, built.address_of("two"), PORT),
         (container, "172.18.0.1", PORT),
@@ -297,7 +297,7 @@ async def test_what_the_engines_users_refuse_is_refused_to_published_ports(built
     try:
         with pytest.raises(ConnectionRefusedError):
             built.client.connect(firewalled.address, PORT)
-        assert built.client.ask(built.address_of("two"), PORT)[0] == "red"
+        assert built.client.send_request(built.address_of("two"), PORT)[0] == "red"
     finally:
         firewalled.run(lambda: subprocess.run([built.iptables, "-D", *rule], check=True))
 
@@ -334,11 +334,11 @@ async def test_the_ingress_namespace_leads_tasks_nowhere(built: Mesh) -> None:
 async def test_a_port_that_is_published_no_more_is_the_hosts_again(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"))
     built.segment.serve(built.nodes["one"].host, PORT)
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "red"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
 
     await built.publish()
 
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "one"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "one"
 
 
 async def test_large_answers_fit_the_smaller_packets_of_the_ingress_network(built: Mesh) -> None:
@@ -361,7 +361,7 @@ def from_port(built: Mesh, port: int, node: str) -> socket.socket:
 
     def connect() -> socket.socket:
         connection = socket.socket()
-        connection.settimeout(ANSWER_SECONDS_MAX)
+        connection.settimeout(RESPONSE_TIMEOUT_SECONDS)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             connection.bind(("", port))
@@ -376,7 +376,7 @@ def from_port(built: Mesh, port: int, node: str) -> socket.socket:
 
 def until_half_open() -> None:
     """Returns when a server of the thread's namespace has answered a connection that is not confirmed."""
-    deadline = time.monotonic() + ANSWER_SECONDS_MAX
+    deadline = time.monotonic() + RESPONSE_TIMEOUT_SECONDS
     while not any(line.split()[3] == SYN_RECEIVED for line in TCP_TABLE.read_text().splitlines()):
         assert time.monotonic() < deadline, "nobody has asked"
         time.sleep(0.01)

@@ -49,7 +49,7 @@ def test_a_task_only_answers_and_only_at_its_target_ports(make, damage):
 
         assert task.run(lambda: rules.write(own, ports, verify=True)) > 0
 
-        assert node.ask(task.address, 81, UDP)[0] == "task"
+        assert node.send_request(task.address, 81, UDP)[0] == "task"
         assert node.pings(task.address) and Client(task).pings(node.host.address)
         assert is_silent(node, task.address, 81, socket.SOCK_STREAM)
         assert is_silent(node, task.address, 80, socket.SOCK_DGRAM)

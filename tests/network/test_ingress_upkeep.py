@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network.ingress import nftables as nftports
+from swarmlet.network.ingress import nftables
 from swarmlet.network.ingress.backend import Forward
 from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.nftables import NFTABLES
@@ -95,8 +95,8 @@ async def test_what_somebody_else_broke_is_put_right(built: Mesh, damage: str, i
 
     assert repaired["one"] >= 1
     assert repaired["two"] == 0
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "red"
-    assert Client(built.nodes["one"].host).ask("127.0.0.1", PORT)[0] == "red"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
+    assert Client(built.nodes["one"].host).send_request("127.0.0.1", PORT)[0] == "red"
     assert (await built.publish(port, verify=True))["one"] == 0
 
 
@@ -118,7 +118,7 @@ async def test_a_way_back_that_somebody_broke_is_put_right(built: Mesh, damage: 
 
     assert repaired >= 1
     for name in NODES:
-        assert built.client.ask(built.address_of(name), PORT) == ("red", built.client.host.address)
+        assert built.client.send_request(built.address_of(name), PORT) == ("red", built.client.host.address)
     assert built.give_way_back(task, verify=True) == 0
 
 
@@ -132,7 +132,7 @@ async def test_a_successor_takes_over_what_a_killed_daemon_left(built: Mesh) -> 
         repaired = await built.publish(built.port(PORT, "green", draining=["red"]))
 
         assert again(held)[0] == "red"
-    assert built.client.ask(built.address_of("one"), PORT)[0] == "green"
+    assert built.client.send_request(built.address_of("one"), PORT)[0] == "green"
     assert built.attached == []
     assert repaired["one"] == 0
     with pytest.raises(ConnectionRefusedError):
@@ -162,9 +162,9 @@ async def test_without_the_ingress_network_callers_are_refused_and_with_another_
     moved = IPv4Interface("10.98.0.9/24")
     await node.ingress.sync(IngressNetwork("another", moved), {str(port): port})
 
-    assert built.client.ask(node.host.address, PORT) == ("red", str(moved.ip))
+    assert built.client.send_request(node.host.address, PORT) == ("red", str(moved.ip))
     await built.publish(port)
-    assert built.client.ask(node.host.address, PORT) == ("red", str(node.address.ip))
+    assert built.client.send_request(node.host.address, PORT) == ("red", str(node.address.ip))
 
 
 async def test_a_network_that_cannot_be_attached_is_tried_again(built: Mesh) -> None:
@@ -177,13 +177,13 @@ async def test_a_network_that_cannot_be_attached_is_tried_again(built: Mesh) -> 
         await built.publish(port)
     await built.publish(port)
 
-    assert built.client.ask(node.host.address, PORT)[0] == "red"
+    assert built.client.send_request(node.host.address, PORT)[0] == "red"
 
 
 async def test_the_kernel_is_asked_whether_it_can_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     assert await choose_backend("nftables") == (NFTABLES, "")
 
-    monkeypatch.setattr(nftports, "PROTOCOLS", "{ tcp, unheard-of }")
+    monkeypatch.setattr(nftables, "PROTOCOLS", "{ tcp, unheard-of }")
 
     backend, reason = await choose_backend("nftables")
     assert backend is None
@@ -237,8 +237,8 @@ async def test_thousands_of_ports_are_elements_and_not_rules(built: Mesh) -> Non
 
     await built.publish(*ports[:-1], built.port(22_999, "green"))
 
-    assert built.client.ask(node.host.address, 20_000)[0] in ("red", "green")
-    assert built.client.ask(node.host.address, 22_999)[0] == "green"
+    assert built.client.send_request(node.host.address, 20_000)[0] in ("red", "green")
+    assert built.client.send_request(node.host.address, 22_999)[0] == "green"
     assert node.host.run(lambda: rules_in(TABLE)) == rules < 20
     assert (await built.publish(*ports, verify=True))["one"] == 0
 

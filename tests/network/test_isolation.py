@@ -34,7 +34,7 @@ SERVERS = f"httpd -p {ADMIN} -h /etc && exec httpd -f -p {TARGET} -h /etc"
 SUBNET = "{{(index .IPAM.Config 0).Subnet}}"
 INGRESS_VNI = 4096
 NAMESERVER = "127.0.0.53"
-SILENCE_SECONDS, ANSWER_SECONDS_MAX = 1.0, 20.0
+SILENCE_SECONDS, RESPONSE_TIMEOUT_SECONDS = 1.0, 20.0
 
 
 @dataclass
@@ -84,7 +84,7 @@ class Site:
     def resolve(self, service: str, name: str) -> int | None:
         """The response code; None if nobody answers."""
         with socket_in(self.inside(service), socket.SOCK_DGRAM) as asking:
-            asking.settimeout(ANSWER_SECONDS_MAX)
+            asking.settimeout(RESPONSE_TIMEOUT_SECONDS)
             asking.connect((networks.ENGINE_RESOLVER, 53))
             try:
                 asking.send(DNSRecord.question(name).pack())
@@ -106,7 +106,7 @@ def run_in(namespace: Path, *command: str) -> str:
     return subprocess.check_output(["nsenter", f"--net={namespace}", *command], text=True)
 
 
-def connects(namespace: Path, address: str, port: int, seconds: float = ANSWER_SECONDS_MAX) -> bool:
+def connects(namespace: Path, address: str, port: int, seconds: float = RESPONSE_TIMEOUT_SECONDS) -> bool:
     with socket_in(namespace) as asking:
         asking.settimeout(seconds)
         return asking.connect_ex((address, port)) == 0

@@ -70,8 +70,8 @@ def test_a_worker_follows_its_address_unless_one_was_named(site: Commands) -> No
         return dict(json.loads(site.swarmlet("node", "inspect", WORKER))[0]["Status"])
 
     def until_reached_at(address: str) -> None:
-        wanted = {"State": "ready", "Addr": address}
-        site.until(lambda: status() == wanted, f"the worker at {address}", timeout=WAIT_SECONDS)
+        desired = {"State": "ready", "Addr": address}
+        site.until(lambda: status() == desired, f"the worker at {address}", timeout=WAIT_SECONDS)
         site.until(lambda: answers(manager.address), "its task through the manager", timeout=WAIT_SECONDS)
 
     server = (IMAGE, "httpd", "-f", "-p", "80", "-h", "/etc")

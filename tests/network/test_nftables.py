@@ -12,13 +12,13 @@ import pytest
 
 from swarmlet.network.balancer.factory import choose_balancer
 from swarmlet.network.balancer.nftables import TABLE, NftablesBalancer
-from swarmlet.network.netfilter import nft_elements as elements
+from swarmlet.network.netfilter import nft_elements
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.nft_elements import Element, exchange
 from swarmlet.network.netfilter.ruletable import RuleTable
 from swarmlet.network.virtual_services import Balancer, VirtualService
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
-from tests.network.hosts import ANSWER_SECONDS_MAX, again, can_make_namespaces, segment
+from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,
@@ -73,7 +73,7 @@ def test_a_port_whose_connection_nobody_answered_leads_to_a_server_when_it_is_us
             bench.caller.run(lambda: connect(0.1))
         bench.sync(bench.service("one"))
 
-        with bench.caller.run(lambda: connect(ANSWER_SECONDS_MAX)) as connection:
+        with bench.caller.run(lambda: connect(RESPONSE_TIMEOUT_SECONDS)) as connection:
             assert again(connection)[0] == "one"
 
 
@@ -98,14 +98,14 @@ class TestNftablesForIPv6(BalancerConformance):
     )
     def test_what_somebody_else_broke_is_put_right(self, bench: Bench, damage: str) -> None:
         bench.serve("one", "two")
-        wanted = bench.service("one", "two")
-        bench.sync(wanted)
+        desired = bench.service("one", "two")
+        bench.sync(desired)
         bench.caller.run(lambda: Nft().run(damage))
 
-        assert bench.sync(wanted, verify=True) == 1
+        assert bench.sync(desired, verify=True) == 1
 
         assert set(bench.who(4)) == {"one", "two"}
-        assert bench.sync(wanted, verify=True) == 0
+        assert bench.sync(desired, verify=True) == 0
 
     def test_a_change_is_written_without_beginning_anew(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
@@ -130,7 +130,7 @@ class TestNftablesForIPv6(BalancerConformance):
             touched.extend(name for name, _, _ in (*out, *into))
             exchange(table, out, into, **family)
 
-        monkeypatch.setattr(elements, "exchange", watched)
+        monkeypatch.setattr(nft_elements, "exchange", watched)
 
         bench.sync(bench.service("three", "two"))
 
@@ -174,26 +174,26 @@ class TestNftables(BalancerConformance):
     )
     def test_what_somebody_else_broke_is_put_right(self, bench: Bench, damage: str, services: int) -> None:
         bench.serve("one", "two")
-        wanted = [bench.service("one", "two"), bench.service(vip=OTHER_VIP)]
-        bench.sync(*wanted)
+        desired = [bench.service("one", "two"), bench.service(vip=OTHER_VIP)]
+        bench.sync(*desired)
         bench.caller.run(lambda: Nft().run(damage))
 
-        repaired = bench.sync(*wanted, verify=True)
+        repaired = bench.sync(*desired, verify=True)
 
         assert repaired == services
         assert set(bench.who(4)) == {"one", "two"}
         assert bench.client.pings(OTHER_VIP)
-        assert bench.sync(*wanted, verify=True) == 0
+        assert bench.sync(*desired, verify=True) == 0
 
     def test_a_chain_that_came_later_is_put_right_too(self, bench: Bench) -> None:
         bench.serve("one", "two", "three")
         bench.sync(bench.service("one"))
-        wanted = bench.service("one", "two", "three")
-        bench.sync(wanted)
-        assert bench.sync(wanted, verify=True) == 0
+        desired = bench.service("one", "two", "three")
+        bench.sync(desired)
+        assert bench.sync(desired, verify=True) == 0
         bench.caller.run(lambda: Nft().run(f"flush chain ip {TABLE} among_3"))
 
-        assert bench.sync(wanted, verify=True) == 1
+        assert bench.sync(desired, verify=True) == 1
 
         assert set(bench.who(6)) == {"one", "two", "three"}
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import NotFound
-from swarmlet.network.attachments import Joined
+from swarmlet.network.attachments import Endpoint
 from swarmlet.network.netlink.rtnetlink import Change, Refusal, RouteSocket
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.overlay_spec import OverlayFailed, OverlaySpec, OverlayUnsupported, Repairs
@@ -54,14 +54,14 @@ async def test_containers_on_three_hosts_reach_each_other() -> None:
         for host in hosts:
             made.segment.serve(host, PORT)
 
-        answers = {
-            (sender.address, receiver.address): container(made, sender).ask(receiver.address, PORT)
+        responses = {
+            (sender.address, receiver.address): container(made, sender).send_request(receiver.address, PORT)
             for sender in everyone
             for receiver in everyone
             if sender != receiver
         }
 
-        assert answers == {(of, to): (to, of) for of, to in answers}
+        assert responses == {(of, to): (to, of) for of, to in responses}
 
 
 async def test_the_gateway_answers_on_every_node(pair: Cluster) -> None:
@@ -300,8 +300,8 @@ async def test_a_container_whose_interface_was_removed_is_plugged_in_again(pair:
     place = one.containers[A.address].namespace.path
     ip("-n", place.name, "link", "del", "eth0")
     joined = [
-        Joined("e1", NETWORK, f"{A.address}/24", str(place)),
-        Joined("e2", NETWORK, "10.0.1.77/24", str(place)),
+        Endpoint("e1", NETWORK, f"{A.address}/24", str(place)),
+        Endpoint("e2", NETWORK, "10.0.1.77/24", str(place)),
     ]
     lost = (await pair.sync("one")).lost
     host = one.host.namespace.path
@@ -316,7 +316,7 @@ async def test_a_container_that_is_gone_is_not_plugged_in_again(pair: Cluster) -
     one = pair.nodes["one"]
     lost = {(NETWORK, A.mac)}
     for sandbox in ("", "/run/netns/that-was"):
-        joined = [Joined("e1", NETWORK, f"{A.address}/24", sandbox)]
+        joined = [Endpoint("e1", NETWORK, f"{A.address}/24", sandbox)]
 
         assert await plug_in_again(one.overlays.attach, lost, joined, host=one.host.namespace.path) == 0
 

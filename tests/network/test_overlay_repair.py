@@ -70,21 +70,21 @@ DAMAGE = [
 async def test_whatever_somebody_breaks_is_said_put_right_and_counted(pair: Cluster) -> None:
     one = pair.nodes["one"]
     port = await port_of(pair)
-    intended = one.tables()
+    desired = one.tables()
     outcome = []
 
     for (tool, *words), _ in DAMAGE:
         one.run(tool, *[port if word == "PORT" else word for word in words])
-        said = (await one.overlays.compare([pair.spec("one")]))[NETWORK]
+        output = (await one.overlays.compare([pair.spec("one")]))[NETWORK]
         repairs = await pair.sync("one")
-        outcome.append((dict(repairs.drift), bool(said), one.tables() == intended, reaches(pair, A, B)))
+        outcome.append((dict(repairs.drift), bool(output), one.tables() == desired, reaches(pair, A, B)))
 
     assert outcome == [(drift, True, True, True) for _, drift in DAMAGE]
 
 
 async def test_a_device_of_the_same_name_that_is_another_is_replaced(pair: Cluster) -> None:
     one = pair.nodes["one"]
-    intended = one.tables()
+    desired = one.tables()
     of = ["type", "vxlan", "id", str(VNI), "dstport", "4789"]
     same = ["nolearning", "proxy", "ttl", "auto"]
     outcome = []
@@ -99,7 +99,7 @@ async def test_a_device_of_the_same_name_that_is_another_is_replaced(pair: Clust
         one.run("ip", "link", "del", "vxlan0")
         one.run("ip", "link", "add", "vxlan0", *kind)
         repairs = await pair.sync("one")
-        outcome.append((dict(repairs.drift), one.tables() == intended, reaches(pair, A, B)))
+        outcome.append((dict(repairs.drift), one.tables() == desired, reaches(pair, A, B)))
 
     assert outcome == [({"vxlan": 1}, True, True)] * 4
 
@@ -125,9 +125,9 @@ async def test_a_difference_is_told_in_words(pair: Cluster) -> None:
     one.run("ip", "neigh", "replace", C.address, "lladdr", NOBODY, "dev", "vxlan0", "nud", "permanent")
     one.run("ip", "link", "set", "br0", "down")
 
-    said = (await one.overlays.compare([pair.spec("one")]))[NETWORK]
+    output = (await one.overlays.compare([pair.spec("one")]))[NETWORK]
 
-    assert {each.text for each in said} == {
+    assert {each.text for each in output} == {
         f"no FDB entry for {B.mac} to 10.99.0.2",
         f"no neighbour {C.address} with {C.mac}; it has {NOBODY}",
         "the bridge is down",
@@ -138,21 +138,21 @@ async def test_a_namespace_that_somebody_let_go_of_is_held_again_and_traffic_nev
     pair: Cluster,
 ) -> None:
     one = pair.nodes["one"]
-    intended = one.tables()
+    desired = one.tables()
     ip("netns", "del", one.namespace)
     assert reaches(pair, A, B)
 
     repairs = await pair.sync("one")
 
     assert repairs.drift == {"namespace": 1}
-    assert one.tables() == intended
+    assert one.tables() == desired
     assert reaches(pair, A, B)
 
 
 async def test_any_damage_is_repaired_to_exactly_what_was(pair: Cluster) -> None:
     one = pair.nodes["one"]
     port = await port_of(pair)
-    intended = one.tables()
+    desired = one.tables()
 
     for seed in range(10):
         for (tool, *words), _ in random.Random(seed).sample(DAMAGE, 8):
@@ -160,6 +160,6 @@ async def test_any_damage_is_repaired_to_exactly_what_was(pair: Cluster) -> None
             one.run(tool, *[port if word == "PORT" else word for word in words], strict=False)
         await pair.sync("one")
 
-        assert (seed, one.tables()) == (seed, intended)
+        assert (seed, one.tables()) == (seed, desired)
         assert await pair.sync("one") == Repairs()
         assert reaches(pair, A, B, C)

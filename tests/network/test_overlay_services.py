@@ -68,15 +68,15 @@ class Overlay:
             label = f"{SERVICE_LABEL}={service}"
             container = engine.containers(filters={"label": label, "status": "running"})[0]["Id"]
             execution = engine.exec_create(container, ["sh", "-c", command])
-            said: bytes = engine.exec_start(execution["Id"])
+            output: bytes = engine.exec_start(execution["Id"])
         finally:
             engine.close()
-        return said.decode()
+        return output.decode()
 
     def addresses(self, name: str, *, service: str = "db", node: str = "worker1") -> list[str]:
         """What a name leads to, in order."""
-        answer = self.inside(f"busybox nslookup {name}", service=service, node=node).partition("Name:")[2]
-        return sorted(line.split()[1] for line in answer.splitlines() if line.startswith("Address:"))
+        response = self.inside(f"busybox nslookup {name}", service=service, node=node).partition("Name:")[2]
+        return sorted(line.split()[1] for line in response.splitlines() if line.startswith("Address:"))
 
     def answers(self, host: str, times: int = 1, *, service: str = "db", node: str = "worker1") -> list[str]:
         """Which replica answered each of successive requests."""
@@ -118,11 +118,11 @@ def create(commands: Commands, name: str, *options: str, command: str, replicas:
 
 
 def test_nodes_say_how_services_are_balanced(lab: Overlay) -> None:
-    said = lab.swarmlet("node", "inspect", "--pretty", "worker1")
+    output = lab.swarmlet("node", "inspect", "--pretty", "worker1")
 
-    assert "Balancer:" in said
-    assert "No overlays:" not in said
-    assert ("No encryption:" in said) != has_esp()
+    assert "Balancer:" in output
+    assert "No overlays:" not in output
+    assert ("No encryption:" in output) != has_esp()
 
 
 @pytest.mark.skipif(has_esp(), reason="this kernel has ESP")
@@ -189,10 +189,10 @@ def test_on_a_network_with_ipv6_services_and_tasks_are_reached_by_both_families(
     assert len(set(lab.answers(virtual6, 6, service="six", node="worker2"))) == len(NODES)
     assert ", 0% packet loss" in lab.inside(f"busybox ping -c 1 {virtual6}", service="asks")
     assert "six.dual" in lab.inside(f"busybox nslookup {virtual6}", service="asks")
-    said = json.loads(lab.swarmlet("network", "diagnose", "--json", "dual"))
-    assert not said["findings"]
-    asked = [probe["toAddress"] for node in said["nodes"] for probe in node["report"]["probes"]]
-    assert set(tasks6) < set(asked)
+    output = json.loads(lab.swarmlet("network", "diagnose", "--json", "dual"))
+    assert not output["findings"]
+    requested = [probe["toAddress"] for node in output["nodes"] for probe in node["report"]["probes"]]
+    assert set(tasks6) < set(requested)
     from_a_guest = ("docker", "run", "--rm", "--network", "dual", IMAGE, "busybox", "ping", "-c", "1")
     assert all(", 0% packet loss" in lab.on("worker2", *from_a_guest, each) for each in (virtual6, tasks6[0]))
     lab.swarmlet("service", "rm", "six", "asks")
@@ -239,24 +239,24 @@ def nothing_lost(lab: Overlay, service: str, *, replaces: bool = True) -> Iterat
     once = f"answer=$({request}); echo ${{answer:-lost}} >> /answers; busybox usleep 10000"
     asking = f"while [ ! -e /enough ]; do {once}; done"
 
-    def answers() -> set[str]:
+    def responses() -> set[str]:
         return set(lab.inside("cat /answers").split())
 
     replicas = len(lab.commands.tasks(service))
     lab.inside("rm -f /enough; : > /answers")
     with ThreadPoolExecutor(1) as thread:
-        asked = thread.submit(lab.inside, asking)
+        requested = thread.submit(lab.inside, asking)
         try:
-            lab.commands.until(lambda: len(answers()) == replicas, "every replica has answered")
+            lab.commands.until(lambda: len(responses()) == replicas, "every replica has answered")
             yield
             if replaces:
-                lab.commands.until(lambda: len(answers()) > replicas, "one that came has answered")
+                lab.commands.until(lambda: len(responses()) > replicas, "one that came has answered")
         finally:
             lab.inside("touch /enough")
         # Nothing went wrong with the asking itself, which would have ended it sooner.
-        assert asked.result() == ""
-    assert "lost" not in answers()
-    assert (len(answers()) > replicas) == replaces
+        assert requested.result() == ""
+    assert "lost" not in responses()
+    assert (len(responses()) > replicas) == replaces
 
 
 def test_no_request_is_lost_in_a_rolling_update(lab: Overlay) -> None:
@@ -278,9 +278,9 @@ def test_an_update_to_a_broken_image_rolls_back_by_itself_and_loses_nothing(lab:
     # An image that no node can have costs no replica.
     with nothing_lost(lab, "web", replaces=image != MISSING):
         update = ("service", "update", "--no-resolve-image", "--update-failure-action", "rollback")
-        said = lab.commands.swarmlet(*update, "--image", image, "web", fails=True)
+        output = lab.commands.swarmlet(*update, "--image", image, "web", fails=True)
 
-    assert "rolled back" in said
+    assert "rolled back" in output
 
     (service,) = json.loads(lab.swarmlet("service", "inspect", "web"))
     assert service["UpdateStatus"]["State"] == "rollback_completed"
@@ -296,14 +296,14 @@ def test_what_is_deleted_by_hand_comes_back(lab: Overlay) -> None:
     of_db = f"$(docker ps -q -f label={SERVICE_LABEL}=db)"
     lab.on("worker1", "sh", "-c", REMOVE_INTERFACE.format(container=of_db))
 
-    answer = ", 0% packet loss"
-    lab.commands.until(lambda: answer in lab.inside("busybox ping -c 1 -W 1 web"), "its interface is back")
+    response = ", 0% packet loss"
+    lab.commands.until(lambda: response in lab.inside("busybox ping -c 1 -W 1 web"), "its interface is back")
     lab.commands.until(lambda: len(set(lab.answers("web", 6))) == len(NODES), "all hosts are reached again")
-    said = lab.commands.swarmlet(
+    output = lab.commands.swarmlet(
         "system", "info", "--format", "{{json .Swarm.NetworkRepairs}}", node="worker1"
     )
-    assert json.loads(said)["fdb"] >= len(NODES) - 1
-    assert json.loads(said)["interface"] == 1
+    assert json.loads(output)["fdb"] >= len(NODES) - 1
+    assert json.loads(output)["interface"] == 1
 
 
 def test_a_diagnosis_finds_nothing_where_all_is_well(lab: Overlay) -> None:
@@ -318,11 +318,11 @@ def test_a_diagnosis_tells_a_firewall_that_drops_the_overlays_packets(lab: Overl
     )
     lab.on("worker2", "nft", rules)
     try:
-        said = lab.commands.swarmlet("network", "diagnose", "--json", fails=True)
+        output = lab.commands.swarmlet("network", "diagnose", "--json", fails=True)
     finally:
         lab.on("worker2", "nft", "delete table inet hurt")
 
-    (found,) = (each for each in json.loads(said)["findings"] if each["severity"] == "problem")
+    (found,) = (each for each in json.loads(output)["findings"] if each["severity"] == "problem")
     assert (found["kind"], found["node"]) == ("udp-dropped", "worker2")
     assert found["text"].startswith("UDP 4789 is dropped between worker2")
 
@@ -330,11 +330,11 @@ def test_a_diagnosis_tells_a_firewall_that_drops_the_overlays_packets(lab: Overl
 def test_a_diagnosis_tells_a_path_that_is_too_narrow(lab: Overlay) -> None:
     lab.on("worker1", "ip", "link", "set", "eth0", "mtu", "1300")
     try:
-        said = lab.commands.swarmlet("network", "diagnose", "web", "--json", fails=True)
+        output = lab.commands.swarmlet("network", "diagnose", "web", "--json", fails=True)
     finally:
         lab.on("worker1", "ip", "link", "set", "eth0", "mtu", "1500")
 
-    (found,) = json.loads(said)["findings"]
+    (found,) = json.loads(output)["findings"]
     assert (found["kind"], found["node"]) == ("mtu", "worker1")
     assert "its interface has MTU 1300, but needs 1500" in found["advice"]
 
@@ -359,9 +359,9 @@ def test_a_container_that_no_task_made_reaches_services_and_is_reached(lab: Over
 
 def test_it_is_refused_where_a_network_is_for_services_alone(lab: Overlay) -> None:
     docker_run = ("docker", "run", "--rm", "--network", "front", IMAGE, "true")
-    said = lab.commands.lab("exec", "worker1", "--", *docker_run, fails=True)
+    output = lab.commands.lab("exec", "worker1", "--", *docker_run, fails=True)
 
-    assert "network front not manually attachable" in said
+    assert "network front not manually attachable" in output
 
 
 def test_it_resolves_names_of_its_engines_networks_too(lab: Overlay) -> None:

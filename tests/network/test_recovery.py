@@ -15,7 +15,7 @@ import pytest
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
-from tests import cli_runner as typed
+from tests import cli_runner
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -28,15 +28,15 @@ SERVER = ("httpd", "-f", "-p", "80", "-h", "/etc")
 
 @dataclass
 class Site:
-    """`web` runs on the worker and has a published port; `asker` runs on the manager."""
+    """`web` runs on the worker and has a published port; `dns_client` runs on the manager."""
 
     commands: Commands
 
     def swarmlet(self, *words, **options):
         return self.commands.swarmlet(*words, **options)
 
-    def until(self, answer, what):
-        return self.commands.until(answer, what, timeout=120)
+    def until(self, response, what):
+        return self.commands.until(response, what, timeout=120)
 
     def on(self, node, *command):
         return self.commands.lab("exec", node, "--", *command).strip()
@@ -85,12 +85,12 @@ class Site:
 
     def problems(self, *words):
         command = ["network", "diagnose", "--json", *words]
-        said = json.loads(
-            typed.run(
+        output = json.loads(
+            cli_runner.run(
                 command, environment={**os.environ, "SWARMLET_HOST": self.commands.host}, timeout=60
             ).stdout
         )
-        return [each for each in said["findings"] if each["severity"] == "problem"]
+        return [each for each in output["findings"] if each["severity"] == "problem"]
 
     def kill_daemon(self, node):
         for pid in cluster.Lab.load(self.commands.directory).daemon_pids(node):

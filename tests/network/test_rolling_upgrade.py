@@ -21,7 +21,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, hosts, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
-from swarmlet.lab.loadgen import Load
+from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -139,7 +139,7 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     leader = await site.lab.leader()
     drained, *others = sorted((node.name for node in site.lab.layout.nodes), key=lambda name: name == leader)
 
-    async with Load(
+    async with LoadGenerator(
         [f"http://{node.address}:8080/passwd" for node in site.lab.layout.nodes], rate=REQUESTS_PER_SECOND
     ) as load:
         moved = await site.drain(drained)
@@ -162,5 +162,5 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
         "what all know is used",
     )
     # Each manager answers from its own state.
-    told = {site.commands.swarmlet("service", "inspect", "web", node=name) for name in (drained, *others)}
-    assert len(told) == 1
+    reported = {site.commands.swarmlet("service", "inspect", "web", node=name) for name in (drained, *others)}
+    assert len(reported) == 1

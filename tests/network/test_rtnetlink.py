@@ -11,8 +11,7 @@ import pytest
 from pyroute2.netlink.rtnl import RTM_NEWNEIGH
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from swarmlet.network.netlink import fdb as entries
-from swarmlet.network.netlink import links, underlay
+from swarmlet.network.netlink import fdb, links, underlay
 from swarmlet.network.netlink.links import Link
 from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, encode
 from tests.network.hosts import Host, can_make_namespaces, segment
@@ -49,7 +48,7 @@ def test_a_refusal_stops_no_other_change_and_says_which_it_is(kernel: RouteSocke
     # First and last of a message, some in between, and the very last of all.
     bad = {0, 63, 64, 500, 501, 999}
     changes = [
-        entries.add_neighbour(NOWHERE if number in bad else eth0.index, address, MAC)
+        fdb.add_neighbour(NOWHERE if number in bad else eth0.index, address, MAC)
         for number, address in enumerate(addresses)
     ]
 
@@ -58,18 +57,18 @@ def test_a_refusal_stops_no_other_change_and_says_which_it_is(kernel: RouteSocke
     assert [(changes.index(each.change), each.number) for each in refusals] == [
         (number, NO_SUCH_DEVICE) for number in sorted(bad)
     ]
-    found = {entry.address for entry in entries.list_neighbours(kernel, eth0.index)}
+    found = {entry.address for entry in fdb.list_neighbours(kernel, eth0.index)}
     assert found == {address for number, address in enumerate(addresses) if number not in bad}
 
 
 def test_every_change_may_be_refused(kernel: RouteSocket) -> None:
-    changes = [entries.add_neighbour(NOWHERE, bytes([10, 2, 0, number]), MAC) for number in range(250)]
+    changes = [fdb.add_neighbour(NOWHERE, bytes([10, 2, 0, number]), MAC) for number in range(250)]
 
     assert [each.change for each in kernel.apply(changes)] == changes
 
 
 def test_what_is_tolerated_is_no_refusal(kernel: RouteSocket, eth0: Link) -> None:
-    assert kernel.apply([entries.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))]) == []
+    assert kernel.apply([fdb.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))]) == []
 
 
 def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
@@ -96,7 +95,7 @@ def test_messages_and_sockets_are_freed_without_the_garbage_collector(host: Host
         with host.run(RouteSocket) as kernel:
             underlay.path_mtus(kernel, [IPv4Address("192.0.2.1")])
             kernel.apply([links.set_up(links.list_links(kernel)["eth0"])])
-            kernel.apply([entries.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))])
+            kernel.apply([fdb.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))])
 
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)

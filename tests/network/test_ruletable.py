@@ -10,8 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmlet.network.ingress import nftables as nftports
-from swarmlet.network.ingress import policy_routing as returnpaths
+from swarmlet.network.ingress import nftables, policy_routing
 from swarmlet.network.ingress.backend import Forward
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.ruletable import RuleTable
@@ -38,10 +37,10 @@ FORWARDS = st.builds(
     preserves_source=st.booleans(),
 )
 STEPS = st.lists(st.lists(FORWARDS, max_size=8), min_size=2, max_size=4)
-INNER = nftports.ingress_rules("host0", "ingress0", IPv4Address("10.0.0.2"), 1410, range(1, 6))
-OUTER = nftports.host_rules("link0", IPv4Address("169.254.74.2"))
-RETURNS = returnpaths.return_rules(
-    returnpaths.TaskEnd("eth0", IPv4Interface("10.98.0.2/24"), IPv4Address("172.18.0.2"))
+INNER = nftables.ingress_rules("host0", "ingress0", IPv4Address("10.0.0.2"), 1410, range(1, 6))
+OUTER = nftables.host_rules("link0", IPv4Address("169.254.74.2"))
+RETURNS = policy_routing.return_rules(
+    policy_routing.TaskEnd("eth0", IPv4Interface("10.98.0.2/24"), IPv4Address("172.18.0.2"))
 )
 
 
@@ -60,12 +59,12 @@ def by_port(*forwards: Forward) -> dict[Key, Forward]:
     return {(each.protocol, each.number): each for each in forwards}
 
 
-def differences(host: Host, table: RuleTable[K, V], rules: str, wanted: Mapping[K, V]) -> int:
+def differences(host: Host, table: RuleTable[K, V], rules: str, desired: Mapping[K, V]) -> int:
     """Writes, and says in how many places the kernel has something else afterwards."""
-    commands = rules.replace(f" ip {nftports.TABLE} ", f" ip {table.name} ")
-    host.run(lambda: table.write(commands, wanted))
+    commands = rules.replace(f" ip {nftables.TABLE} ", f" ip {table.name} ")
+    host.run(lambda: table.write(commands, desired))
     host.run(somebody_elses_transaction)
-    return host.run(lambda: table.write(commands, wanted, verify=True))
+    return host.run(lambda: table.write(commands, desired, verify=True))
 
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -73,8 +72,8 @@ def differences(host: Host, table: RuleTable[K, V], rules: str, wanted: Mapping[
 def test_ports_that_change_are_in_the_kernel_as_they_were_written(
     host: Host, steps: list[list[Forward]]
 ) -> None:
-    inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftports.ingress_elements))
-    outer = host.run(lambda: RuleTable[Key, Forward]("outer", nftports.host_elements))
+    inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftables.ingress_elements))
+    outer = host.run(lambda: RuleTable[Key, Forward]("outer", nftables.host_elements))
     for step in steps:
         assert differences(host, inner, INNER, by_port(*step)) == 0
         assert differences(host, outer, OUTER, by_port(*step)) == 0
@@ -83,11 +82,11 @@ def test_ports_that_change_are_in_the_kernel_as_they_were_written(
 
 
 def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftports.TABLE, nftports.ingress_elements))
-    for tasks in (nftports.CHAINS_MIN, nftports.CHAINS_MIN + 1, 100, 1):
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.ingress_elements))
+    for tasks in (nftables.CHAINS_MIN, nftables.CHAINS_MIN + 1, 100, 1):
         targets = tuple((IPv4Address(f"10.0.1.{number}"), 80) for number in range(tasks))
-        sizes = nftports.chain_sizes(tasks)
-        rules = nftports.ingress_rules("host0", "ingress0", None, 1410, sizes)
+        sizes = nftables.chain_sizes(tasks)
+        rules = nftables.ingress_rules("host0", "ingress0", None, 1410, sizes)
 
         assert differences(host, table, rules, by_port(Forward("udp", 53, targets))) == 0
     host.run(table.remove)
@@ -95,13 +94,13 @@ def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: H
 
 
 def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftports.TABLE, nftports.ingress_elements))
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.ingress_elements))
     for own in ("10.0.0.2", "10.0.0.20"):
-        rules = nftports.ingress_rules("host0", "ingress0", IPv4Address(own), 1410, [1])
+        rules = nftables.ingress_rules("host0", "ingress0", IPv4Address(own), 1410, [1])
 
         assert differences(host, table, rules, by_port(Forward("tcp", 80))) == 0
 
-        listed = host.run(lambda: Nft().listed(f"list chain ip {nftports.TABLE} own"))
+        listed = host.run(lambda: Nft().listed(f"list chain ip {nftables.TABLE} own"))
         assert [entry["rule"]["expr"][-1] for entry in listed or [] if "rule" in entry] == [
             {"snat": {"addr": own}}
         ]
@@ -111,7 +110,9 @@ def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
 
 def test_nodes_that_change_are_in_the_kernel_as_they_were_written(host: Host) -> None:
     table = host.run(
-        lambda: RuleTable[IPv4Address, IPv4Address](returnpaths.RETURNS_TABLE, returnpaths.return_elements)
+        lambda: RuleTable[IPv4Address, IPv4Address](
+            policy_routing.RETURNS_TABLE, policy_routing.return_elements
+        )
     )
     for last in ((2, 3), (3, 255), ()):
         nodes = {node: node for node in (IPv4Address(f"203.0.113.{number}") for number in last)}
@@ -121,13 +122,13 @@ def test_nodes_that_change_are_in_the_kernel_as_they_were_written(host: Host) ->
 
 
 def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftports.TABLE, nftports.host_elements))
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.host_elements))
     host.run(lambda: table.write(OUTER, by_port(Forward("tcp", 80))))
-    host.run(lambda: Nft().run(f"delete table ip {nftports.TABLE}"))
+    host.run(lambda: Nft().run(f"delete table ip {nftables.TABLE}"))
 
     host.run(lambda: table.write(OUTER, by_port(Forward("tcp", 80), Forward("tcp", 81))))
 
-    listed = host.run(lambda: Nft().listed(f"list set ip {nftports.TABLE} anywhere"))
+    listed = host.run(lambda: Nft().listed(f"list set ip {nftables.TABLE} anywhere"))
     assert listed is not None
     assert [each["concat"] for entry in listed if "set" in entry for each in entry["set"]["elem"]] == [
         ["tcp", 80],
@@ -138,7 +139,7 @@ def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: 
 
 
 def test_rules_that_are_refused_change_nothing(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftports.TABLE, nftports.host_elements))
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.host_elements))
     one = by_port(Forward("tcp", 80))
     host.run(lambda: table.write(OUTER, one))
 
@@ -152,8 +153,8 @@ def test_rules_that_are_refused_change_nothing(host: Host) -> None:
 
 def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
     """A packet that has just found the port's old chain still finds a backend there."""
-    table = host.run(lambda: RuleTable[Key, Forward]("left", nftports.ingress_elements))
-    rules = INNER.replace(f" ip {nftports.TABLE} ", " ip left ")
+    table = host.run(lambda: RuleTable[Key, Forward]("left", nftables.ingress_elements))
+    rules = INNER.replace(f" ip {nftables.TABLE} ", " ip left ")
     one, two = (IPv4Address("10.0.0.3"), 80), (IPv4Address("10.0.0.4"), 80)
 
     def backends(count: int) -> int:
@@ -194,15 +195,15 @@ def test_a_copy_stands_in_while_a_table_is_written_anew() -> None:
 
     def work() -> None:
         nft = Watched()
-        assert nft.write_anew("ip example", numbered(1)) == 1
+        assert nft.rewrite("ip example", numbered(1)) == 1
         nft.seen.clear()
 
-        assert nft.write_anew("ip example", numbered(2)) == len(nft.seen)
+        assert nft.rewrite("ip example", numbered(2)) == len(nft.seen)
 
         both = {"example", "example_copy"}
         assert nft.seen == [{"example"}, both, both]
         with pytest.raises(BalancerFailed, match="nftables refused a change"):
-            nft.write_anew("ip example", "add rule ip example missing accept")
+            nft.rewrite("ip example", "add rule ip example missing accept")
         assert nft.tables() == {"example"}
         (found,) = (
             each["set"]["elem"] for each in nft.listed("list table ip example") or [] if "set" in each

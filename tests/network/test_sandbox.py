@@ -23,7 +23,7 @@ from swarmlet.network.dns.names import NamedNetwork, NamedService, NameTable
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.netlink.namespaces import Namespace
-from swarmlet.network.sandbox import Sandbox, Wanted
+from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed
 from tests.network.hosts import can_make_namespaces, delete_namespaces, ip, ip_batch
@@ -36,7 +36,7 @@ pytestmark = [
 NAME = f"swt{os.getpid()}-box"
 PLUG = f"swt{os.getpid() % 100_000}"
 CLIENT_PORT = 40_000
-GONE_SECONDS_MAX = 30.0
+GONE_TIMEOUT_SECONDS = 30.0
 
 T = TypeVar("T")
 
@@ -113,7 +113,7 @@ async def test_routers_are_ignored_on_cluster_networks_with_ipv6_alone(container
     await sandbox.open()
     try:
         before = await sandbox.run(lambda: accepts("eth1"))
-        await sandbox.sync(Wanted, verify=False)
+        await sandbox.sync(SandboxSpec, verify=False)
 
         assert await sandbox.run(lambda: accepts("eth0")) == "0"
         assert await sandbox.run(lambda: accepts("eth1")) == before == "1"
@@ -130,7 +130,7 @@ async def test_a_container_whose_calls_cannot_be_counted_is_served_all_the_same(
     sandbox = a_sandbox(container, Uncounted)
     await sandbox.open()
     try:
-        await sandbox.sync(Wanted, verify=False)
+        await sandbox.sync(SandboxSpec, verify=False)
 
         with pytest.raises(BalancerFailed, match="no counters"):
             await sandbox.called()
@@ -141,13 +141,13 @@ async def test_a_container_whose_calls_cannot_be_counted_is_served_all_the_same(
 async def test_a_closed_sandbox_holds_nothing_of_the_namespace(container: Path) -> None:
     sandbox = a_sandbox(container)
     await sandbox.open()
-    await sandbox.sync(Wanted, verify=False)
+    await sandbox.sync(SandboxSpec, verify=False)
     gc.disable()
     try:
         await sandbox.close()
         delete_namespaces([NAME])
 
-        async with asyncio.timeout(GONE_SECONDS_MAX):
+        async with asyncio.timeout(GONE_TIMEOUT_SECONDS):
             # The kernel clears a namespace that nobody holds a moment later, and tells nobody.
             while Path("/sys/class/net", PLUG).exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)

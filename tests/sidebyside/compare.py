@@ -21,9 +21,9 @@ from typing import Any, Final
 
 from tests.dockerclient import DOCKER
 
-COMMAND_SECONDS_MAX: Final = 90
-SETTLED_SECONDS_MAX: Final = 60
-_LOOK_SECONDS: Final = 0.1
+COMMAND_TIMEOUT_SECONDS: Final = 90
+SETTLED_TIMEOUT_SECONDS: Final = 60
+_POLL_SECONDS: Final = 0.1
 _KEEPS = re.compile(r"([A-Z_]+)=(.*)")
 _PROGRESS = re.compile(r"overall progress|\w+(/\d+)?: *(\w+ *)?$|verify: |rollback: ")
 """How often it is told is a matter of moments."""
@@ -83,7 +83,7 @@ class Swarm:
             text=True,
             env=os.environ | self.kept | home,
             cwd=self.directory,
-            timeout=COMMAND_SECONDS_MAX,
+            timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
 
@@ -114,9 +114,9 @@ def lines_of(script: str) -> list[str]:
 def differences(script: Iterable[str], theirs: Swarm, ours: Swarm) -> Iterator[Difference]:
     with ThreadPoolExecutor(2) as pool:
         for line in script:
-            said = list(pool.map(_typed, (theirs, ours), (line, line)))
-            if said[0] != said[1]:
-                lines = difflib.unified_diff(*(each.splitlines() for each in said), n=0, lineterm="")
+            output = list(pool.map(_typed, (theirs, ours), (line, line)))
+            if output[0] != output[1]:
+                lines = difflib.unified_diff(*(each.splitlines() for each in output), n=0, lineterm="")
                 yield Difference(line, [each for each in lines if not each.startswith(("---", "+++", "@@"))])
 
 
@@ -136,8 +136,8 @@ def _typed(swarm: Swarm, line: str) -> str:
     )
     if kept:
         swarm.kept[kept[1]] = done.stdout.strip()
-    said = masked(swarm.neutral(f"{_structured(done.stdout)}\n{done.stderr}\nstatus {done.returncode}"))
-    return "\n".join(sorted(said.splitlines())) if is_unordered else said
+    output = masked(swarm.neutral(f"{_structured(done.stdout)}\n{done.stderr}\nstatus {done.returncode}"))
+    return "\n".join(sorted(output.splitlines())) if is_unordered else output
 
 
 def masked(text: str) -> str:
@@ -236,8 +236,8 @@ _WAITS: Final[Mapping[str, Callable[[Swarm, str], bool]]] = {
 
 
 def _until(true: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + SETTLED_SECONDS_MAX
+    deadline = time.monotonic() + SETTLED_TIMEOUT_SECONDS
     while not true():
         if time.monotonic() > deadline:
             raise TimeoutError(what)
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)

@@ -24,7 +24,7 @@ from tests.sim.schedule import Schedule, Step
 from tests.sim.users import GaveUp, Promises, User, Watching, a_spec
 
 SETTLE_SECONDS = 60.0
-LAST_WISHES_SECONDS_MAX = 60.0
+LAST_WISHES_TIMEOUT_SECONDS = 60.0
 RECOVERY_SECONDS = 1.0
 """How long after a fault things may still be as if it lasted."""
 
@@ -49,9 +49,9 @@ class ClusterRun:
             try:
                 await self._live(world)
             finally:
-                self.violations = world.judge.violations
-                self.starts = world.judge.starts
-                self.history = world.judge.history
+                self.violations = world.invariants.violations
+                self.starts = world.invariants.starts
+                self.history = world.invariants.history
                 self.lasted_seconds = world.time() - world.began
                 world.close()
         return self
@@ -70,19 +70,19 @@ class ClusterRun:
         world.heal()
         world.is_peaceful = True
         # Users' last wishes may still be on their way.
-        await world.until(lambda: not self._busy, LAST_WISHES_SECONDS_MAX, poll_seconds=0.2)
+        await world.until(lambda: not self._busy, LAST_WISHES_TIMEOUT_SECONDS, poll_seconds=0.2)
         await self._repair(world, people)
         began = world.time()
         if not await world.until(
             lambda: not any(differences(world, watching)), SETTLE_SECONDS, poll_seconds=1.0
         ):
             for difference in differences(world, watching):
-                world.judge.violation(f"{SETTLE_SECONDS:.0f} s after all was well: {difference}")
+                world.invariants.violation(f"{SETTLE_SECONDS:.0f} s after all was well: {difference}")
         self.settled_seconds = world.time() - began
         for broken in broken_promises(world, self.promises):
-            world.judge.violation(broken)
+            world.invariants.violation(broken)
         for broken in self.registers.violations():
-            world.judge.violation(broken)
+            world.invariants.violation(broken)
 
     async def _break_things(self, world: ClusterWorld, began: float) -> None:
         for step in self.schedule.faults:
@@ -117,16 +117,16 @@ class ClusterRun:
         user = User(world, people, self.promises, rng, self.registers)
 
         async def repair() -> None:
-            names = [node.id for node in world.judge.truth.view.nodes]
+            names = [node.id for node in world.invariants.truth.view.nodes]
             drained = user.rng.choice([*names, None, None])
             for name in names:
-                wanted = pb.NODE_AVAILABILITY_DRAIN if name == drained else pb.NODE_AVAILABILITY_ACTIVE
-                await user.insist(lambda name=name, wanted=wanted: user.set_node(name, availability=wanted))
+                desired = pb.NODE_AVAILABILITY_DRAIN if name == drained else pb.NODE_AVAILABILITY_ACTIVE
+                await user.insist(lambda name=name, wanted=desired: user.set_node(name, availability=wanted))
             for number, name in enumerate(n for n in names if n != drained):
                 await user.insist(
                     lambda name=name, number=number: user.set_node(name, zone=ZONES[number % len(ZONES)])
                 )
-            for service in list(world.judge.truth.view.services):
+            for service in list(world.invariants.truth.view.services):
                 if is_bad(service):
                     await user.insist(lambda service=service: user.update(service.id, image="ok:repaired"))
 
@@ -264,7 +264,7 @@ def exceptions_are_violations(world: ClusterWorld) -> Iterator[None]:
 
     def collect(logger: object, method: str, event: Any) -> Any:
         if event.get("exception"):
-            world.judge.violation(f"logged: {event}")
+            world.invariants.violation(f"logged: {event}")
         raise structlog.DropEvent
 
     before = structlog.get_config()

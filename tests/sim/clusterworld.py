@@ -1,7 +1,7 @@
 """A whole cluster in one process: real managers and agents, simulated machines and network.
 
 `ClusterWorld` makes the hosts, forms the cluster and breaks and heals things; what is
-asked of the cluster comes from `users`, what must hold is judged by `judge` at every
+asked of the cluster comes from `users`, what must hold is judged by `invariants` at every
 moment and by `final_checks` when everything is whole again.
 """
 
@@ -22,7 +22,7 @@ from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
 from tests.sim.engine import Engine
 from tests.sim.hosts import EPOCH, Daemon, Host, SimManager
-from tests.sim.invariants import Judge
+from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Network
 from tests.sim.processes import Process
 
@@ -61,7 +61,7 @@ class ClusterWorld:
         self.sync_seconds = sync_seconds
         self.manager_names = [f"m{i}" for i in range(managers)]
         self.hosts: dict[str, Host] = {}
-        self.judge = Judge(self.hosts, calm_since=lambda: self.calm_since)
+        self.invariants = InvariantChecker(self.hosts, calm_since=lambda: self.calm_since)
         # In half of all clusters, also those of few nodes.
         self.relay_nodes_min = random.Random(f"relays {seed}").choice((0, LARGE_NODES_MIN))
         self.is_formed = False
@@ -71,7 +71,7 @@ class ClusterWorld:
         self._dead: list[Process] = []
         self._processes: list[Process] = []
         for name in [*self.manager_names, *(f"w{i}" for i in range(workers))]:
-            engine = Engine(name, is_peaceful=lambda: self.is_peaceful, observer=self.judge)
+            engine = Engine(name, is_peaceful=lambda: self.is_peaceful, observer=self.invariants)
             rng = random.Random(f"{name} {seed}")
             self.hosts[name] = Host(name, name in self.manager_names, engine, rng)
             self.hosts[name].disk.found(self.manager_names)
@@ -130,7 +130,7 @@ class ClusterWorld:
         await leader.store.update(write)
 
     def _all_ready(self) -> bool:
-        nodes = list(self.judge.truth.view.nodes)
+        nodes = list(self.invariants.truth.view.nodes)
         return len(nodes) == len(self.hosts) and all(n.status.state == pb.NODE_STATE_READY for n in nodes)
 
     # ---- life and death
@@ -145,7 +145,7 @@ class ClusterWorld:
         host = self.hosts[name]
         if host.daemon is not None:
             return
-        self.judge.note(f"{name} starts its daemon")
+        self.invariants.note(f"{name} starts its daemon")
         process = self.process(name)
         host.boots += 1
         self.network.processes[name] = process
@@ -153,11 +153,11 @@ class ClusterWorld:
         host.daemon.start()
 
     def _failed(self, what: str, error: BaseException) -> None:
-        self.judge.violation(f"{what}: {error!r}")
+        self.invariants.violation(f"{what}: {error!r}")
 
     def crash(self, name: str, *, power: bool = False) -> None:
         """Kills the daemon: what it had not synced is lost. With the power, all tasks go too."""
-        self.judge.note(f"crash of {name}{' with its power' if power else ''}")
+        self.invariants.note(f"crash of {name}{' with its power' if power else ''}")
         host = self.hosts[name]
         self.disturb()
         if host.daemon is not None:
@@ -165,7 +165,7 @@ class ClusterWorld:
             self.network.process_died(host.daemon.process, is_silent=power)
             host.daemon = None
         if power:
-            self.judge.lost_power(name)
+            self.invariants.lost_power(name)
             host.engine.lose_power()
             for task in host.journal.load():
                 # Its files are not synced.
@@ -173,20 +173,20 @@ class ClusterWorld:
                     host.journal.remove(task.id)
 
     def pause(self, name: str) -> None:
-        self.judge.note(f"pause of {name}")
+        self.invariants.note(f"pause of {name}")
         daemon = self.hosts[name].daemon
         if daemon is not None:
             daemon.process.pause()
         self.disturb()
 
     def resume(self, name: str) -> None:
-        self.judge.note(f"{name} goes on")
+        self.invariants.note(f"{name} goes on")
         daemon = self.hosts[name].daemon
         if daemon is not None:
             daemon.process.resume()
 
     def slow_down(self, name: str, seconds: float) -> None:
-        self.judge.note(f"{name} waits {seconds} s for each turn")
+        self.invariants.note(f"{name} waits {seconds} s for each turn")
         daemon = self.hosts[name].daemon
         if daemon is not None:
             daemon.process.slow_down(seconds)
@@ -194,19 +194,19 @@ class ClusterWorld:
             self.disturb()
 
     def slow_disk(self, name: str, seconds: float) -> None:
-        self.judge.note(f"disk of {name} takes up to {seconds} s more")
+        self.invariants.note(f"disk of {name} takes up to {seconds} s more")
         self.hosts[name].sync_seconds = seconds
         if seconds:
             self.disturb()
 
     def fail_disk(self, name: str, *, kept: bool) -> None:
         """A full or broken disk: no write is confirmed, whether or not it is `kept`."""
-        self.judge.note(f"disk of {name} fails")
+        self.invariants.note(f"disk of {name} fails")
         self.hosts[name].disk_fails = "kept" if kept else "full"
         self.disturb()
 
     def mend_disk(self, name: str) -> None:
-        self.judge.note(f"disk of {name} is mended")
+        self.invariants.note(f"disk of {name} is mended")
         self.hosts[name].disk_fails = ""
         self.start(name)
 
@@ -220,22 +220,22 @@ class ClusterWorld:
             self.start(name)
 
     def cut_off(self, name: str, others: list[str]) -> None:
-        self.judge.note(f"{name} cut off from {', '.join(others)}")
+        self.invariants.note(f"{name} cut off from {', '.join(others)}")
         for other in others:
             self.network.cut(name, other)
             self.network.cut(other, name)
         self.disturb()
 
     def reconnect(self, name: str, others: list[str]) -> None:
-        self.judge.note(f"{name} reconnected to {', '.join(others)}")
+        self.invariants.note(f"{name} reconnected to {', '.join(others)}")
         for other in others:
             self.network.heal(name, other)
             self.network.heal(other, name)
 
     def jump(self, name: str, by: timedelta) -> None:
         """Sets the wall clock of a host."""
-        self.judge.note(f"clock of {name} jumps by {by}")
-        self.judge.clock_is_set()
+        self.invariants.note(f"clock of {name} jumps by {by}")
+        self.invariants.clock_is_set()
         self.hosts[name].clock_offset += by
 
     def disturb(self) -> None:
@@ -251,7 +251,7 @@ class ClusterWorld:
 
     def heal(self) -> None:
         """Everything runs and reaches everything; clocks stay as they are."""
-        self.judge.note("all is healed")
+        self.invariants.note("all is healed")
         self.network.heal_all()
         for name in self.hosts:
             self.mend_disk(name)
@@ -274,16 +274,16 @@ class ClusterWorld:
         return max(leading, key=lambda m: m.raft.term, default=None)
 
     def applied(self, name: str, index: int, data: bytes) -> None:
-        self.judge.applied(name, index, data)
+        self.invariants.applied(name, index, data)
 
     def led(self, name: str, term: int) -> None:
-        self.judge.led(name, term)
+        self.invariants.led(name, term)
 
     def observe(self) -> None:
         """Finds leaders whose term changed while they lead; of others the judge hears by itself."""
         for manager in self.managers():
             if manager.raft.is_leader:
-                self.judge.led(manager.address, manager.raft.term)
+                self.invariants.led(manager.address, manager.raft.term)
 
     async def until(
         self, what: Callable[[], bool], seconds: float, *, poll_seconds: float = POLL_SECONDS
@@ -305,7 +305,7 @@ class ClusterWorld:
     # ---- the end
 
     def close(self) -> None:
-        self.judge.close()
+        self.invariants.close()
         for process in self._processes:
             process.kill()
         for process in self._processes:

@@ -34,13 +34,13 @@ def differences(world: ClusterWorld, watching: list[Watching]) -> Iterator[str]:
 
 
 def nodes_are_ready(world: ClusterWorld) -> Iterator[str]:
-    for node in world.judge.truth.view.nodes:
+    for node in world.invariants.truth.view.nodes:
         if node.status.state != pb.NODE_STATE_READY:
             yield f"node {node.id} is not ready"
 
 
 def managers_hold_the_same(world: ClusterWorld) -> Iterator[str]:
-    truth = _content(world.judge.truth)
+    truth = _content(world.invariants.truth)
     managers = world.managers()
     if len(managers) != len(world.manager_names):
         yield f"only {len(managers)} managers run"
@@ -56,7 +56,7 @@ def managers_hold_the_same(world: ClusterWorld) -> Iterator[str]:
 
 def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
     """Exactly the replicas that were asked for run, where they may, and nothing else of the service."""
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     for service in view.services:
         name = service.spec.name
         if is_job(service.spec.mode):
@@ -70,14 +70,14 @@ def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
             elif not node_matches(task.spec.placement.constraints, node):
                 yield f"{name}: {task.id[:5]} runs on {task.node_id} against its constraints"
         if service.spec.mode.WhichOneof("mode") == "replicated":
-            wanted = service.spec.mode.replicated.replicas
+            desired = service.spec.mode.replicated.replicas
             slots = {str(t.slot) for t in running}
         else:
-            wanted = sum(_takes_global(service, node) for node in view.nodes)
+            desired = sum(_takes_global(service, node) for node in view.nodes)
             slots = {t.node_id for t in running}
-        missing = wanted - len(running)
+        missing = desired - len(running)
         if len(running) != len(slots) or not 0 <= missing <= _excused(world, service):
-            yield f"{name}: {len(running)} of {wanted} tasks run in {len(slots)} slots"
+            yield f"{name}: {len(running)} of {desired} tasks run in {len(slots)} slots"
         image = service.spec.task_template.container_spec.image
         stale = [t for t in running if t.spec.container_spec.image != image]
         # Where the new task was given up, and where there is no room for it, the old one goes on.
@@ -96,9 +96,9 @@ def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
 
 def _job_is_done(world: ClusterWorld, job: pb.Service) -> Iterator[str]:
     """Every slot of the newest run has completed, or was rightly given up, and nothing is at work."""
-    view, name = world.judge.truth.view, job.spec.name
+    view, name = world.invariants.truth.view, job.spec.name
     tasks = view.tasks.find("service", job.id)
-    if at_work := [t.id[:5] for t in tasks if taskstate.is_wanted(t) or taskstate.is_occupying(t)]:
+    if at_work := [t.id[:5] for t in tasks if taskstate.is_desired(t) or taskstate.is_occupying(t)]:
         if len(at_work) != len(_waiting_for_room(world, job)):
             yield f"{name}: {len(at_work)} tasks are at work"
         return
@@ -106,9 +106,9 @@ def _job_is_done(world: ClusterWorld, job: pb.Service) -> Iterator[str]:
     done = {slot_key(t) for t in newest if taskstate.has_completed(t)}
     given_up = {slot_key(t) for t in newest} - done if _may_give_up(job) else set()
     if job.spec.mode.WhichOneof("mode") == "replicated_job":
-        wanted = job.spec.mode.replicated_job.total_completions
-        if len(done | given_up) != wanted:
-            yield f"{name}: {len(done)} of {wanted} completed, {len(given_up)} were given up"
+        desired = job.spec.mode.replicated_job.total_completions
+        if len(done | given_up) != desired:
+            yield f"{name}: {len(done)} of {desired} completed, {len(given_up)} were given up"
         return
     open_nodes = [node.id for node in view.nodes if _takes_global(job, node)]
     if missing := {(job.id, 0, node_id) for node_id in open_nodes} - done - given_up:
@@ -118,7 +118,7 @@ def _job_is_done(world: ClusterWorld, job: pb.Service) -> Iterator[str]:
 def _excused(world: ClusterWorld, service: pb.Service) -> int:
     """How many slots are rightly without a running task: given up by policy, or without a node with room."""
     slots: dict[object, list[pb.Task]] = {}
-    for task in world.judge.truth.view.tasks.find("service", service.id):
+    for task in world.invariants.truth.view.tasks.find("service", service.id):
         slots.setdefault(slot_key(task), []).append(task)
     given_up = sum(
         _may_give_up(service) and all(task.desired_state == pb.TASK_STATE_SHUTDOWN for task in tasks)
@@ -133,11 +133,11 @@ def _may_give_up(service: pb.Service) -> bool:
 
 
 def _waiting_for_room(world: ClusterWorld, service: pb.Service) -> list[pb.Task]:
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     waiting = [
         task
         for task in view.tasks.find("service", service.id)
-        if task.status.state == pb.TASK_STATE_PENDING and taskstate.is_wanted(task) and task.status.err
+        if task.status.state == pb.TASK_STATE_PENDING and taskstate.is_desired(task) and task.status.err
     ]
     return [task for task in waiting if not any(_has_room(view, node, task) for node in view.nodes)]
 
@@ -159,20 +159,20 @@ def _takes_global(service: pb.Service, node: pb.Node) -> bool:
 
 
 def rollouts_have_ended(world: ClusterWorld) -> Iterator[str]:
-    for service in world.judge.truth.view.services:
+    for service in world.invariants.truth.view.services:
         if service.update_status.state in _UPDATING and not _waiting_for_room(world, service):
             yield f"{service.spec.name}: its update goes on ({service.update_status.message})"
 
 
 def removed_services_left_nothing(world: ClusterWorld) -> Iterator[str]:
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     left = [task.name for task in view.tasks if view.services.get(task.service_id) is None]
     if left:
         yield f"tasks of removed services are left: {', '.join(sorted(left)[:4])}"
 
 
 def engines_run_what_is_stored(world: ClusterWorld) -> Iterator[str]:
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     for host in world.hosts.values():
         for task_id in host.engine.task_ids():
             task = view.tasks.get(task_id)
@@ -187,7 +187,7 @@ def engines_run_what_is_stored(world: ClusterWorld) -> Iterator[str]:
 
 
 def agents_say_what_is_stored(world: ClusterWorld) -> Iterator[str]:
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     for host in world.hosts.values():
         if view.nodes.get(host.name) is None:
             # Removed; what ran there is gone, or `engines_run_what_is_stored` says so.
@@ -201,13 +201,13 @@ def agents_say_what_is_stored(world: ClusterWorld) -> Iterator[str]:
             if machine is None and taskstate.is_occupying(task):
                 yield f"{host.name} knows nothing of {task.name} ({task.id[:5]})"
             elif machine is not None and not _is_same_state(machine.status.state, task.status.state):
-                said, stored = (pb.TaskState.Name(s) for s in (machine.status.state, task.status.state))
-                yield f"{host.name} says {said} of {task.name} ({task.id[:5]}), stored is {stored}"
+                output, stored = (pb.TaskState.Name(s) for s in (machine.status.state, task.status.state))
+                yield f"{host.name} says {output} of {task.name} ({task.id[:5]}), stored is {stored}"
 
 
 def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
     """Every node leads to every task that runs for a published port, and to nothing else."""
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     published = {service.id for service in view.services if service.endpoint.ports}
     serving = {t.id for t in view.tasks if t.service_id in published and taskstate.is_running(t)}
     for host in world.hosts.values():
@@ -218,13 +218,13 @@ def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
             yield f"{host.name} leads to {len(led_to - serving)} too many, {len(serving - led_to)} too few"
 
 
-def _is_same_state(said: pb.TaskState.ValueType, stored: pb.TaskState.ValueType) -> bool:
+def _is_same_state(output: pb.TaskState.ValueType, stored: pb.TaskState.ValueType) -> bool:
     # How a task that was not wanted any more has ended is for the managers to say.
-    return said == stored or (taskstate.is_terminal(said) and taskstate.is_terminal(stored))
+    return output == stored or (taskstate.is_terminal(output) and taskstate.is_terminal(stored))
 
 
 def watchers_know_what_is_stored(world: ClusterWorld, watching: list[Watching]) -> Iterator[str]:
-    view = world.judge.truth.view
+    view = world.invariants.truth.view
     truth = {
         (kind_of(value), value.id): value.SerializeToString(deterministic=True)
         for value in [*view.services, *view.tasks]
@@ -237,7 +237,7 @@ def watchers_know_what_is_stored(world: ClusterWorld, watching: list[Watching]) 
 
 def broken_promises(world: ClusterWorld, promises: Promises) -> Iterator[str]:
     """Acknowledged writes that are not there, and refused ones that are."""
-    operations = world.judge.operations
+    operations = world.invariants.operations
     for operation_id, index in promises.done.items():
         at = operations.get(operation_id)
         if at is None and operation_id in promises.always_done:

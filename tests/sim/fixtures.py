@@ -18,10 +18,10 @@ from tests.sim.clusterworld import ClusterWorld, run_in
 from tests.sim.final_checks import broken_promises, differences
 from tests.sim.users import Promises, User, Watching
 
-PATIENCE_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 
 
-class Stage:
+class Scenario:
     def __init__(self, world: ClusterWorld) -> None:
         self.world = world
         self.promises = Promises()
@@ -63,12 +63,12 @@ class Stage:
     # ---- what is to be seen
 
     def service(self, service_id: str) -> pb.Service:
-        service = self.world.judge.truth.view.services.get(service_id)
+        service = self.world.invariants.truth.view.services.get(service_id)
         assert service is not None
         return service
 
     def tasks(self, service_id: str) -> list[pb.Task]:
-        return self.world.judge.truth.view.tasks.find("service", service_id)
+        return self.world.invariants.truth.view.tasks.find("service", service_id)
 
     def running(self, service_id: str) -> list[pb.Task]:
         """Stored as running and wanted."""
@@ -80,7 +80,7 @@ class Stage:
 
     def tasks_on(self, name: str) -> list[pb.Task]:
         """What is stored as running and wanted on a host."""
-        tasks = self.world.judge.truth.view.tasks.find("node", name)
+        tasks = self.world.invariants.truth.view.tasks.find("node", name)
         return [task for task in tasks if taskstate.is_running(task)]
 
     def in_engine(self, name: str) -> list[str]:
@@ -95,10 +95,10 @@ class Stage:
     def followers(self) -> list[str]:
         return [name for name in self.world.manager_names if name != self.leader()]
 
-    async def until(self, what: Callable[[], bool], seconds: float = PATIENCE_SECONDS) -> None:
+    async def until(self, what: Callable[[], bool], seconds: float = TIMEOUT_SECONDS) -> None:
         assert await self.world.until(what, seconds), f"it did not come to that in {seconds:.0f} s"
 
-    async def until_updated(self, service_id: str, seconds: float = PATIENCE_SECONDS) -> None:
+    async def until_updated(self, service_id: str, seconds: float = TIMEOUT_SECONDS) -> None:
         await self.until(
             lambda: self.service(service_id).update_status.state == pb.UPDATE_STATE_COMPLETED, seconds
         )
@@ -108,21 +108,21 @@ class Stage:
         world.heal()
         world.is_peaceful = True
         await world.until(
-            lambda: not any(differences(world, self._watching)), PATIENCE_SECONDS, poll_seconds=0.5
+            lambda: not any(differences(world, self._watching)), TIMEOUT_SECONDS, poll_seconds=0.5
         )
         left = [*differences(world, self._watching), *broken_promises(world, self.promises)]
-        assert [*world.judge.violations, *left] == []
+        assert [*world.invariants.violations, *left] == []
 
 
-def story(**options: Any) -> Callable[[Callable[[Stage], Awaitable[None]]], Callable[[], None]]:
+def story(**options: Any) -> Callable[[Callable[[Scenario], Awaitable[None]]], Callable[[], None]]:
     """Makes a test of a story; `options` are those of `ClusterWorld`."""
 
-    def decorate(tell: Callable[[Stage], Awaitable[None]]) -> Callable[[], None]:
+    def decorate(tell: Callable[[Scenario], Awaitable[None]]) -> Callable[[], None]:
         async def play() -> None:
             world = ClusterWorld(tell.__name__, **options)
             with exceptions_are_violations(world):
                 try:
-                    stage = Stage(world)
+                    stage = Scenario(world)
                     await stage.begin()
                     await tell(stage)
                     await stage.end()

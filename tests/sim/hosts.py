@@ -20,12 +20,12 @@ from typing import Any, Protocol, cast
 import grpc.aio
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError
 from swarmlet.control.control import Control
 from swarmlet.control.forwarding import ForwardingControl
-from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
@@ -33,7 +33,7 @@ from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.node.manager import Manager
-from swarmlet.node.membership import ManagerKeeper
+from swarmlet.node.membership import MembershipReconciler
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.state import RaftSettings
@@ -133,7 +133,7 @@ class Daemon:
         self.agent = Agent(
             node_id=host.name,
             runtime=host.engine,
-            link=LeaderLink(
+            link=ManagerClient(
                 self.ground.manager_names,
                 channel=_no_channel,
                 rng=random.Random(host.rng.random()),
@@ -222,14 +222,14 @@ class SimManager(Manager):
             self.store,
             now=host.now,
             rng=rng,
-            agreement=self.raft,
+            consensus=self.raft,
             log_source=self._broker,
             report_source=ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng),
-            agents=AgentCalls(self.dispatcher.sessions, rng=rng),
+            agents=AgentRpc(self.dispatcher.sessions, rng=rng),
             token_rng=rng,
         )
-        self.control = ForwardingControl(self._control, agreement=self.raft, connect=self._stub_of, rng=rng)
-        self._keeper = ManagerKeeper(self.store, self.raft)
+        self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)
+        self._keeper = MembershipReconciler(self.store, self.raft)
 
     async def take_part(self) -> None:
         await asyncio.gather(self.raft.run(), self._relay.run(), self._follow_leadership())
@@ -296,14 +296,14 @@ def manager_on(ground: Ground, name: str) -> SimManager:
 async def dialled(
     ground: Ground,
     client: Process,
-    wanted: str,
+    desired: str,
     _peer: str,
     address: str,
     protocol: Callable[[], asyncio.Protocol],
 ) -> asyncio.BaseTransport:
     """As `transport.dialer.Dialer`, for a host's process."""
     return await dial(
-        ground.network, client, address, wanted, protocol, lambda host: manager_on(ground, host).listener
+        ground.network, client, address, desired, protocol, lambda host: manager_on(ground, host).listener
     )
 
 

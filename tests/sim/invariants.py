@@ -37,7 +37,7 @@ PREDECESSOR_SECONDS = 60.0
 GRACE_SECONDS = 10.0
 
 
-class Judge:
+class InvariantChecker:
     def __init__(self, hosts: dict[str, Host], *, calm_since: Callable[[], float]) -> None:
         """`calm_since` is the time from which on nothing has been broken; infinite while something is."""
         self.violations: list[str] = []

@@ -98,7 +98,7 @@ def many_membership_changes_at_once() -> object:
 
 
 def callers_forgotten() -> object:
-    return _instead(Core, _answer_all_unknown=lambda core: core._waiting.clear())
+    return _instead(Core, _resolve_all_unknown=lambda core: core._waiting.clear())
 
 
 def callers_told_that_it_was_not_done() -> object:
@@ -107,7 +107,7 @@ def callers_told_that_it_was_not_done() -> object:
         for _, callback in waiting.values():
             callback(None, Outcome.NOT_LEADER)
 
-    return _instead(Core, _answer_all_unknown=refuse_all)
+    return _instead(Core, _resolve_all_unknown=refuse_all)
 
 
 def callers_known_by_index_alone() -> object:
@@ -123,7 +123,7 @@ def callers_known_by_index_alone() -> object:
             if index in core._waiting:
                 core._waiting.pop(index)[1](result, None)
 
-    return _instead(Core, _answer_all_unknown=lambda core: None, _apply_committed=apply)
+    return _instead(Core, _resolve_all_unknown=lambda core: None, _apply_committed=apply)
 
 
 def exceptions_of_the_state_machine_escape() -> object:
@@ -142,7 +142,7 @@ def snapshots_taken_as_they_come() -> Iterator[None]:
             core._incoming = IncomingSnapshot(chunk.last_index, chunk.last_term, sender)
         incoming = core._incoming
         incoming.size = chunk.offset
-        core._carrier.write_part(incoming, chunk)
+        core._snapshot_manager.write_part(incoming, chunk)
 
     def unverified(stream: Iterator[bytes], held: bytes, digest: object, source: str) -> Iterator[bytes]:
         yield (held + b"".join(stream))[:-32]

@@ -21,7 +21,7 @@ from tests.sim.processes import Process
 KEEPALIVE_SECONDS = 8.0
 """How long a connection between hosts that do not reach each other lasts."""
 RETRANSMIT_SECONDS = 0.2
-CONNECT_SECONDS_MAX = 2.0
+CONNECT_TIMEOUT_SECONDS = 2.0
 BREAK_SECONDS_MAX = 0.5
 
 
@@ -362,7 +362,7 @@ async def wait_for_connect(network: Network, client: Process, target: str) -> No
     if network.can_connect(client.host, target):
         return
     is_refused = not network.is_cut(client.host, target) and not network.is_cut(target, client.host)
-    await asyncio.sleep(network.delay_seconds if is_refused else CONNECT_SECONDS_MAX)
+    await asyncio.sleep(network.delay_seconds if is_refused else CONNECT_TIMEOUT_SECONDS)
     if not network.can_connect(client.host, target):
         raise Unavailable("failed to connect to all addresses")
 

@@ -52,12 +52,12 @@ class ProcessLoop(asyncio.BaseEventLoop):
 
     def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:  # type: ignore[override]
         handle = super().call_soon(*args, **kwargs)
-        self._ask()
+        self._send_request()
         return handle
 
     def call_at(self, *args: Any, **kwargs: Any) -> asyncio.TimerHandle:  # type: ignore[override]
         handle = super().call_at(*args, **kwargs)
-        self._ask()
+        self._send_request()
         return handle
 
     def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:  # type: ignore[override]
@@ -82,9 +82,9 @@ class ProcessLoop(asyncio.BaseEventLoop):
 
     def resume(self) -> None:
         self.frozen = False
-        self._ask()
+        self._send_request()
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         if self._is_stepping or self.frozen:
             return
         if self._ready and not self.slow_seconds:  # type: ignore[attr-defined]
@@ -127,7 +127,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
             self._is_stepping = False
             events._set_running_loop(world)
             sys.set_asyncgen_hooks(*hooks)
-        self._ask()
+        self._send_request()
 
     def dispose(self) -> None:
         """Ends what is left in it, when nothing of that can do anything any more."""
@@ -146,7 +146,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
         pass
 
     def _write_to_self(self) -> None:
-        self._ask()
+        self._send_request()
 
 
 class Process:

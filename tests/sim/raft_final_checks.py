@@ -61,11 +61,11 @@ def check(world: World) -> None:
     positions = {operation: number + 1 for number, operation in enumerate(history)}
     if len(positions) != len(history):
         world.violations.append("an operation was applied twice")
-    for operation, told in world.acknowledged.items():
+    for operation, reported in world.acknowledged.items():
         if operation not in positions:
             world.violations.append(f"acknowledged write {operation!r} is lost")
-        elif positions[operation] != told.position:
-            world.violations.append(f"{operation!r} was told position {told.position}")
+        elif positions[operation] != reported.position:
+            world.violations.append(f"{operation!r} was told position {reported.position}")
     for operation in world.refused & positions.keys():
         world.violations.append(f"{operation!r} was refused for certain and is there")
     _check_configurations(world, members)
@@ -79,10 +79,12 @@ def _check_configurations(world: World, members: list[Manager]) -> None:
 
 def _check_real_time_order(world: World) -> None:
     newest_began = float("-inf")
-    for told in sorted(world.acknowledged.values(), key=lambda a: a.position):
-        if told.ended < newest_began:
-            world.violations.append(f"position {told.position} was answered before an earlier one was asked")
-        newest_began = max(newest_began, told.began)
+    for reported in sorted(world.acknowledged.values(), key=lambda a: a.position):
+        if reported.ended < newest_began:
+            world.violations.append(
+                f"position {reported.position} was answered before an earlier one was asked"
+            )
+        newest_began = max(newest_began, reported.began)
     _check_reads(world)
 
 
@@ -93,6 +95,6 @@ def _check_reads(world: World) -> None:
         earlier = by_end[: bisect_left(by_end, read.began, key=lambda seen: seen.ended)]
         if any(seen.count > read.count for seen in earlier):
             world.violations.append(f"a read saw {read.count} operations, one that ended before it more")
-    for told in world.acknowledged.values():
-        if any(read.ended < told.began and read.count >= told.position for read in world.reads):
-            world.violations.append(f"position {told.position} was read before it was asked for")
+    for reported in world.acknowledged.values():
+        if any(read.ended < reported.began and read.count >= reported.position for read in world.reads):
+            world.violations.append(f"position {reported.position} was read before it was asked for")

@@ -411,7 +411,7 @@ class World:
         if manager is None:
             return
         began = self.time()
-        newest = max((told.position for told in self.acknowledged.values()), default=0)
+        newest = max((reported.position for reported in self.acknowledged.values()), default=0)
         try:
             await manager.node.barrier()
         except SwarmletError:

@@ -19,7 +19,7 @@ State = tuple[str, str] | None
 TRIED_MAX = 300_000
 
 
-class Answer(Enum):
+class Response(Enum):
     DONE = auto()
     REFUSED = auto()
     """It did not fit the register's state."""
@@ -41,12 +41,12 @@ class Use:
     saw: State = None
     """What a read returned."""
     ended: float = float("inf")
-    answer: Answer = Answer.UNKNOWN
+    answer: Response = Response.UNKNOWN
 
-    def end(self, at: float, answer: Answer) -> None:
-        self.answer = answer
+    def end(self, at: float, response: Response) -> None:
+        self.answer = response
         # What may still be done has not ended.
-        self.ended = float("inf") if answer is Answer.UNKNOWN else at
+        self.ended = float("inf") if response is Response.UNKNOWN else at
 
     def fits(self, state: State) -> bool:
         """Whether it would be done in this state."""
@@ -78,15 +78,15 @@ class Registers:
 
     def violations(self) -> Iterator[str]:
         for register, uses in self.uses.items():
-            told = [use for use in uses if use.answer is not Answer.UNKNOWN or use.act != "read"]
-            if not is_linearizable(told):
+            reported = [use for use in uses if use.answer is not Response.UNKNOWN or use.act != "read"]
+            if not is_linearizable(reported):
                 yield f"no order of its uses explains what was answered of the register {register}"
 
 
 def is_linearizable(uses: list[Use]) -> bool:
     """Gives up, and says yes, after TRIED_MAX steps."""
     uses = sorted(uses, key=lambda use: use.began)
-    answered = sum(1 << i for i, use in enumerate(uses) if use.answer is not Answer.UNKNOWN)
+    answered = sum(1 << i for i, use in enumerate(uses) if use.answer is not Response.UNKNOWN)
     tried: set[tuple[int, State]] = set()
     stack: list[tuple[int, State]] = [(0, None)]
     while stack:
@@ -111,7 +111,7 @@ def _next(uses: list[Use], placed: int, state: State) -> Iterator[tuple[int, Sta
         if placed >> i & 1:
             continue
         first_end = min(first_end, use.ended)
-        if use.answer is Answer.REFUSED:
+        if use.answer is Response.REFUSED:
             if not use.fits(state):
                 yield placed | 1 << i, state
         elif use.fits(state):

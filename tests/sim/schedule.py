@@ -31,8 +31,8 @@ class Step:
         return self.act not in ASKED
 
     def __str__(self) -> str:
-        said = " ".join(f"{name}={value}" for name, value in self.args.items())
-        return f"{self.at:7.3f} {self.act} {said}".rstrip()
+        output = " ".join(f"{name}={value}" for name, value in self.args.items())
+        return f"{self.at:7.3f} {self.act} {output}".rstrip()
 
 
 @dataclass(frozen=True)

@@ -277,16 +277,16 @@ class Group:
             self.posted[other, name].clear()
 
     def propose(self, name: str, data: bytes) -> Told:
-        told = Told(data)
-        self.told.append(told)
-        self.players[name].proposals.append((DATA + data, told.answer))
-        return told
+        reported = Told(data)
+        self.told.append(reported)
+        self.players[name].proposals.append((DATA + data, reported.answer))
+        return reported
 
     def change(self, name: str, action: pb.MembershipChange.Action.ValueType, member: str) -> Told:
         change = pb.MembershipChange(action=action, member=pb.RaftMember(node_id=member, address=member))
-        told = Told(change.SerializeToString())
-        self.players[name].proposals.append((MEMBERSHIP + told.data, told.answer))
-        return told
+        reported = Told(change.SerializeToString())
+        self.players[name].proposals.append((MEMBERSHIP + reported.data, reported.answer))
+        return reported
 
     # ---- what must hold
 
@@ -309,15 +309,17 @@ class Group:
         for name, operations in applied.items():
             if operations != longest[: len(operations)]:
                 found.append(f"{name} applied {operations}, another {longest}")
-        for told in self.told:
-            if told.acknowledged and told.data not in longest:
-                found.append(f"acknowledged {told.data!r} is lost")
-            if told.outcome in CERTAINLY_NOT and told.data in longest:
-                found.append(f"{told.data!r} was refused and is there")
-            if told.times > 1:
-                found.append(f"{told.data!r} was answered {told.times} times")
-            if told.acknowledged and longest[told.position - 1 : told.position] != [told.data]:
-                found.append(f"{told.data!r} was told {told.result!r}, which is another's result")
+        for reported in self.told:
+            if reported.acknowledged and reported.data not in longest:
+                found.append(f"acknowledged {reported.data!r} is lost")
+            if reported.outcome in CERTAINLY_NOT and reported.data in longest:
+                found.append(f"{reported.data!r} was refused and is there")
+            if reported.times > 1:
+                found.append(f"{reported.data!r} was answered {reported.times} times")
+            if reported.acknowledged and longest[reported.position - 1 : reported.position] != [
+                reported.data
+            ]:
+                found.append(f"{reported.data!r} was told {reported.result!r}, which is another's result")
         return found
 
 

@@ -16,7 +16,7 @@ from typing import cast
 
 import structlog
 
-from tests.sim import mutants as naive
+from tests.sim import mutants
 from tests.sim.clock import run_virtually
 from tests.sim.clusterruns import ClusterRun
 from tests.sim.clusterschedule import cluster_schedule
@@ -96,7 +96,7 @@ def broken(without: Sequence[str]) -> ExitStack:
     """Takes corrections away, by their names in `mutants`, as long as the stack is open."""
     with ExitStack() as stack:
         for name in without:
-            stack.enter_context(cast(AbstractContextManager[None], getattr(naive, name)()))
+            stack.enter_context(cast(AbstractContextManager[None], getattr(mutants, name)()))
         return stack.pop_all()
 
 

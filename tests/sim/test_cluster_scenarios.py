@@ -6,12 +6,12 @@ import asyncio
 from datetime import timedelta
 
 from swarmlet.api import pb
-from tests.sim.fixtures import Stage, story
+from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 
 
 @story()
-async def test_an_update_goes_on_under_a_new_leader(stage: Stage) -> None:
+async def test_an_update_goes_on_under_a_new_leader(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, parallelism=2, delay_seconds=1.0))
     await stage.update(service_id, image="ok:2")
     await asyncio.sleep(2.0)
@@ -23,7 +23,7 @@ async def test_an_update_goes_on_under_a_new_leader(stage: Stage) -> None:
 
 
 @story(workers=2)
-async def test_agents_find_the_next_leader_while_the_disk_of_the_last_one_hangs(stage: Stage) -> None:
+async def test_agents_find_the_next_leader_while_the_disk_of_the_last_one_hangs(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6))
     hanging = stage.leader()
 
@@ -40,7 +40,7 @@ async def test_agents_find_the_next_leader_while_the_disk_of_the_last_one_hangs(
 
 
 @story(sync_seconds=0.05, delay_seconds=0.05)
-async def test_updates_end_on_busy_machines(stage: Stage) -> None:
+async def test_updates_end_on_busy_machines(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, parallelism=2))
     for name in stage.world.hosts:
         stage.world.slow_down(name, 0.2)
@@ -51,7 +51,7 @@ async def test_updates_end_on_busy_machines(stage: Stage) -> None:
 
 
 @story()
-async def test_a_clock_that_goes_back_holds_up_neither_updates_nor_restarts(stage: Stage) -> None:
+async def test_a_clock_that_goes_back_holds_up_neither_updates_nor_restarts(stage: Scenario) -> None:
     stage.world.jump(stage.leader(), timedelta(hours=10))
     service_id = await stage.create(
         a_spec("web", 3, port=0, delay_seconds=1.0, monitor_seconds=2.0, restart_seconds=2.0)
@@ -64,7 +64,7 @@ async def test_a_clock_that_goes_back_holds_up_neither_updates_nor_restarts(stag
 
 
 @story()
-async def test_an_update_goes_on_under_a_leader_whose_clock_is_behind(stage: Stage) -> None:
+async def test_an_update_goes_on_under_a_leader_whose_clock_is_behind(stage: Scenario) -> None:
     stage.world.jump(stage.leader(), timedelta(hours=10))
     service_id = await stage.create(a_spec("web", 4, parallelism=2, delay_seconds=1.0, monitor_seconds=5.0))
     await stage.update(service_id, image="ok:2")
@@ -75,7 +75,7 @@ async def test_an_update_goes_on_under_a_leader_whose_clock_is_behind(stage: Sta
 
 
 @story(workers=2)
-async def test_no_update_begins_before_its_delay_is_over_because_the_leader_changed(stage: Stage) -> None:
+async def test_no_update_begins_before_its_delay_is_over_because_the_leader_changed(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, delay_seconds=15.0, constraints=("node.role==worker",)))
     await stage.update(service_id, image="ok:2")
     await asyncio.sleep(2.0)
@@ -89,7 +89,7 @@ async def test_no_update_begins_before_its_delay_is_over_because_the_leader_chan
 
 @story(workers=3)
 async def test_what_a_node_loses_during_the_delay_of_an_update_is_replaced_and_nothing_else(
-    stage: Stage,
+    stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 3, delay_seconds=30.0, constraints=("node.role==worker",)))
     await stage.update(service_id, image="ok:2")
@@ -106,7 +106,7 @@ async def test_what_a_node_loses_during_the_delay_of_an_update_is_replaced_and_n
 
 
 @story(workers=1)
-async def test_tasks_leave_a_node_that_fits_no_more_while_an_update_waits_for_room(stage: Stage) -> None:
+async def test_tasks_leave_a_node_that_fits_no_more_while_an_update_waits_for_room(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, parallelism=1, constraints=("node.labels.zone==a",)))
     await stage.update(service_id, image="hang:2")
     await asyncio.sleep(5.0)
@@ -119,7 +119,7 @@ async def test_tasks_leave_a_node_that_fits_no_more_while_an_update_waits_for_ro
 
 
 @story(workers=2)
-async def test_daemons_that_are_started_again_adopt_their_tasks(stage: Stage) -> None:
+async def test_daemons_that_are_started_again_adopt_their_tasks(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 10, port=0))
     before = {task.id for task in stage.running(service_id)}
 
@@ -131,11 +131,11 @@ async def test_daemons_that_are_started_again_adopt_their_tasks(stage: Stage) ->
     await asyncio.sleep(10.0)
 
     assert {task.id for task in stage.running(service_id)} == before
-    assert stage.world.judge.starts == 10
+    assert stage.world.invariants.starts == 10
 
 
 @story(workers=1)
-async def test_tasks_go_on_without_any_manager(stage: Stage) -> None:
+async def test_tasks_go_on_without_any_manager(stage: Scenario) -> None:
     await stage.create(a_spec("web", 4, constraints=("node.role==worker",)))
 
     for name in stage.world.manager_names:
@@ -146,7 +146,7 @@ async def test_tasks_go_on_without_any_manager(stage: Stage) -> None:
 
 
 @story(workers=1)
-async def test_what_ended_while_there_was_no_leader_is_known_to_the_next(stage: Stage) -> None:
+async def test_what_ended_while_there_was_no_leader_is_known_to_the_next(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, constraints=("node.role==worker",)))
     (first, *_) = stage.in_engine("w0")
 
@@ -160,7 +160,7 @@ async def test_what_ended_while_there_was_no_leader_is_known_to_the_next(stage: 
 
 
 @story(workers=2)
-async def test_a_status_that_the_leader_took_with_it_is_reported_again(stage: Stage) -> None:
+async def test_a_status_that_the_leader_took_with_it_is_reported_again(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, constraints=("node.role==worker",)))
     leader = stage.leader()
 
@@ -174,7 +174,7 @@ async def test_a_status_that_the_leader_took_with_it_is_reported_again(stage: St
 
 
 @story(workers=2)
-async def test_agents_leave_a_leader_that_has_lost_the_others(stage: Stage) -> None:
+async def test_agents_leave_a_leader_that_has_lost_the_others(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, image="ok:1"))
     old = stage.leader()
 
@@ -187,7 +187,9 @@ async def test_agents_leave_a_leader_that_has_lost_the_others(stage: Stage) -> N
 
 
 @story(workers=2)
-async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_returns(stage: Stage) -> None:
+async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_returns(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0))
     others = [name for name in stage.world.hosts if name != "w0"]
     cut_off = stage.in_engine("w0")
@@ -201,7 +203,7 @@ async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_re
 
 
 @story(workers=1)
-async def test_a_host_that_lost_its_power_says_so_and_runs_nothing_twice(stage: Stage) -> None:
+async def test_a_host_that_lost_its_power_says_so_and_runs_nothing_twice(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, constraints=("node.role==worker",)))
     before = {task.id for task in stage.running(service_id)}
 
@@ -214,7 +216,7 @@ async def test_a_host_that_lost_its_power_says_so_and_runs_nothing_twice(stage: 
 
 
 @story()
-async def test_a_leader_that_is_stopped_for_a_while_is_none_when_it_goes_on(stage: Stage) -> None:
+async def test_a_leader_that_is_stopped_for_a_while_is_none_when_it_goes_on(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, port=0))
     old = stage.leader()
 
@@ -228,7 +230,7 @@ async def test_a_leader_that_is_stopped_for_a_while_is_none_when_it_goes_on(stag
 
 
 @story(workers=1, sync_seconds=0.2)
-async def test_a_leader_that_was_stopped_for_a_while_tells_nobody_its_old_state(stage: Stage) -> None:
+async def test_a_leader_that_was_stopped_for_a_while_tells_nobody_its_old_state(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 1, port=0, constraints=("node.role==worker",)))
     old, others = stage.leader(), stage.followers()
     stage.world.pause(old)
@@ -249,7 +251,7 @@ async def test_a_leader_that_was_stopped_for_a_while_tells_nobody_its_old_state(
 
 
 @story(workers=1)
-async def test_a_task_that_hangs_while_it_starts_is_replaced_by_an_update(stage: Stage) -> None:
+async def test_a_task_that_hangs_while_it_starts_is_replaced_by_an_update(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, on_failure=pb.FAILURE_ACTION_CONTINUE))
     await stage.update(service_id, image="hang:2")
     await asyncio.sleep(20.0)
@@ -262,7 +264,7 @@ async def test_a_task_that_hangs_while_it_starts_is_replaced_by_an_update(stage:
 
 
 @story(workers=1)
-async def test_start_first_runs_two_tasks_of_a_slot_at_most(stage: Stage) -> None:
+async def test_start_first_runs_two_tasks_of_a_slot_at_most(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, port=0, image="stubborn:1", start_first=True))
 
     for number in range(2, 6):
@@ -273,7 +275,7 @@ async def test_start_first_runs_two_tasks_of_a_slot_at_most(stage: Stage) -> Non
 
 
 @story(workers=2)
-async def test_an_image_that_cannot_be_had_takes_no_task_down_whoever_leads(stage: Stage) -> None:
+async def test_an_image_that_cannot_be_had_takes_no_task_down_whoever_leads(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, parallelism=2, constraints=("node.role==worker",)))
     before = {task.id for task in stage.running(service_id)}
 
@@ -287,7 +289,7 @@ async def test_an_image_that_cannot_be_had_takes_no_task_down_whoever_leads(stag
 
 
 @story(workers=1)
-async def test_an_update_ends_where_two_tasks_have_no_room_beside_each_other(stage: Stage) -> None:
+async def test_an_update_ends_where_two_tasks_have_no_room_beside_each_other(stage: Scenario) -> None:
     spec = a_spec("web", 1, cpus=3, start_first=True, constraints=("node.role==worker",))
     service_id = await stage.create(spec)
 
@@ -298,7 +300,7 @@ async def test_an_update_ends_where_two_tasks_have_no_room_beside_each_other(sta
 
 
 @story(workers=1)
-async def test_a_node_that_is_left_during_updates_gives_no_slot_a_third_task(stage: Stage) -> None:
+async def test_a_node_that_is_left_during_updates_gives_no_slot_a_third_task(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, image="slow:1", parallelism=2, start_first=True))
     (first, *_) = stage.running(service_id)
 
@@ -312,7 +314,7 @@ async def test_a_node_that_is_left_during_updates_gives_no_slot_a_third_task(sta
 
 
 @story(workers=1)
-async def test_a_drained_node_is_left_and_used_again(stage: Stage) -> None:
+async def test_a_drained_node_is_left_and_used_again(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 8, port=0))
 
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_DRAIN)
@@ -324,7 +326,7 @@ async def test_a_drained_node_is_left_and_used_again(stage: Stage) -> None:
 
 
 @story(workers=1)
-async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: Stage) -> None:
+async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, constraints=("node.role==worker",)))
 
     stage.world.crash("w0")
@@ -337,7 +339,7 @@ async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: S
 
 
 @story(workers=2)
-async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Stage) -> None:
+async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Scenario) -> None:
     spec = a_spec("job", 12, parallelism=2, runs_to_end=True)
     job_id = await stage.begin_job(spec)
 
@@ -350,11 +352,11 @@ async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Stage)
         stage.world.start(leader)
 
     await stage.until(lambda: stage.completed(job_id) == 12)
-    assert stage.world.judge.starts == len(stage.tasks(job_id)) == 12
+    assert stage.world.invariants.starts == len(stage.tasks(job_id)) == 12
 
 
 @story()
-async def test_a_schedule_is_kept_by_whoever_leads(stage: Stage) -> None:
+async def test_a_schedule_is_kept_by_whoever_leads(stage: Scenario) -> None:
     spec = a_spec("job", runs_to_end=True)
     spec.mode.replicated_job.schedule.cron = "*/10 * * * * *"
     job_id = await stage.begin_job(spec)
@@ -371,12 +373,12 @@ async def test_a_schedule_is_kept_by_whoever_leads(stage: Stage) -> None:
     await stage.remove(job_id)
 
 
-def _images(stage: Stage, service_id: str) -> list[str]:
+def _images(stage: Scenario, service_id: str) -> list[str]:
     return sorted(task.spec.container_spec.image for task in stage.running(service_id))
 
 
 @story(workers=1)
-async def test_tasks_move_to_a_node_that_takes_new_ones_again(stage: Stage) -> None:
+async def test_tasks_move_to_a_node_that_takes_new_ones_again(stage: Scenario) -> None:
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_PAUSE)
     service_id = await stage.create(a_spec("web", 8, port=0))
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_ACTIVE)
@@ -388,7 +390,7 @@ async def test_tasks_move_to_a_node_that_takes_new_ones_again(stage: Stage) -> N
 
 
 @story()
-async def test_replicas_follow_what_tasks_use_of_processors(stage: Stage) -> None:
+async def test_replicas_follow_what_tasks_use_of_processors(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, port=0))
     for host in stage.world.hosts.values():
         host.engine.cpus_used = 0.9

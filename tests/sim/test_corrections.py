@@ -17,8 +17,7 @@ import pytest
 import structlog
 
 from swarmlet.raft import core
-from tests.sim import mutants as naive
-from tests.sim import test_member_scenarios, test_raft_scenarios
+from tests.sim import mutants, test_member_scenarios, test_raft_scenarios
 from tests.sim.search import play_seed
 
 pytestmark = pytest.mark.timeout(600)
@@ -26,51 +25,51 @@ pytestmark = pytest.mark.timeout(600)
 SEEDS_MAX = 150
 
 CORRECTIONS: dict[str, list[Callable[[], object]]] = {
-    "late acks": [naive.late_acks_count_backwards, naive.confirmations_believed_for_ever],
-    "acks and snapshot replies carry the term": [naive.acks_without_a_term],
-    "a follower's commit index only covers": [naive.commits_run_ahead],
-    "the reply to a rejected append says where to continue": [naive.rejections_without_a_hint],
+    "late acks": [mutants.late_acks_count_backwards, mutants.confirmations_believed_for_ever],
+    "acks and snapshot replies carry the term": [mutants.acks_without_a_term],
+    "a follower's commit index only covers": [mutants.commits_run_ahead],
+    "the reply to a rejected append says where to continue": [mutants.rejections_without_a_hint],
     "one membership change at a time": [
-        naive.many_membership_changes_at_once,
-        naive.changes_of_members_stay_when_they_are_truncated,
+        mutants.many_membership_changes_at_once,
+        mutants.changes_of_members_stay_when_they_are_truncated,
     ],
-    "a message that asks for an answer has its sender": [naive.addresses_only_from_the_log],
+    "a message that asks for an answer has its sender": [mutants.addresses_only_from_the_log],
     "a caller is always answered": [
-        naive.callers_forgotten,
-        naive.callers_told_that_it_was_not_done,
-        naive.callers_known_by_index_alone,
+        mutants.callers_forgotten,
+        mutants.callers_told_that_it_was_not_done,
+        mutants.callers_known_by_index_alone,
     ],
-    "an exception of the state machine": [naive.exceptions_of_the_state_machine_escape],
-    "a snapshot is installed only after": [naive.snapshots_taken_as_they_come],
-    "votes are a set of voters": [naive.votes_counted_by_message, naive.votes_of_anybody],
-    "a manager that lost its log": [naive.votes_of_those_who_forgot],
+    "an exception of the state machine": [mutants.exceptions_of_the_state_machine_escape],
+    "a snapshot is installed only after": [mutants.snapshots_taken_as_they_come],
+    "votes are a set of voters": [mutants.votes_counted_by_message, mutants.votes_of_anybody],
+    "a manager that lost its log": [mutants.votes_of_those_who_forgot],
     "pre-vote and leader stickiness": [
-        naive.elections_without_a_question_first,
-        naive.elections_that_ask_and_do_not_listen,
+        mutants.elections_without_a_question_first,
+        mutants.elections_that_ask_and_do_not_listen,
     ],
-    "a leader that a majority does not answer steps down": [naive.leaders_that_never_step_down],
-    "a group made anew": [naive.groups_without_generations],
-    "a message that is impossible": [naive.messages_taken_at_their_word],
+    "a leader that a majority does not answer steps down": [mutants.leaders_that_never_step_down],
+    "a group made anew": [mutants.groups_without_generations],
+    "a message that is impossible": [mutants.messages_taken_at_their_word],
 }
 """By the beginnings of the points in `raft.core`'s description."""
 
 BESIDES: list[Callable[[], object]] = [
-    naive.entries_of_former_terms_committed_by_counting,
-    naive.votes_not_on_disk,
-    naive.promises_sent_before_the_sync,
-    naive.entries_counted_before_they_are_on_disk,
-    naive.reads_on_trust,
-    naive.leaders_that_answer_at_once,
-    naive.members_that_count_before_they_are_there,
+    mutants.entries_of_former_terms_committed_by_counting,
+    mutants.votes_not_on_disk,
+    mutants.promises_sent_before_the_sync,
+    mutants.entries_counted_before_they_are_on_disk,
+    mutants.reads_on_trust,
+    mutants.leaders_that_answer_at_once,
+    mutants.members_that_count_before_they_are_there,
 ]
 """What Raft itself asks for, and PySyncObj does not do: sync points, reads, learners."""
 
 SEARCHED = {
-    naive.promises_sent_before_the_sync: ("weak-power", 0),
-    naive.votes_not_on_disk: ("weak-power", 126),
-    naive.callers_told_that_it_was_not_done: ("raft", 0),
-    naive.commits_run_ahead: ("raft", 0),
-    naive.reads_on_trust: ("raft", 15),
+    mutants.promises_sent_before_the_sync: ("weak-power", 0),
+    mutants.votes_not_on_disk: ("weak-power", 126),
+    mutants.callers_told_that_it_was_not_done: ("raft", 0),
+    mutants.commits_run_ahead: ("raft", 0),
+    mutants.reads_on_trust: ("raft", 15),
 }
 """Variants that random schedules find, of which kind, and from which seed on: soon, but it is a search."""
 
@@ -99,7 +98,7 @@ def test_every_correction_that_is_listed_has_a_variant_without_it() -> None:
 
 
 def test_every_variant_is_known_to_violate_something() -> None:
-    variants = {f for name, f in inspect.getmembers(naive, inspect.isfunction) if _is_variant(name, f)}
+    variants = {f for name, f in inspect.getmembers(mutants, inspect.isfunction) if _is_variant(name, f)}
     listed = {*BESIDES, *(variant for variants in CORRECTIONS.values() for variant in variants)}
     scenarios = [*test_raft_scenarios.SCENARIOS, *test_member_scenarios.SCENARIOS]
 
@@ -108,4 +107,4 @@ def test_every_variant_is_known_to_violate_something() -> None:
 
 
 def _is_variant(name: str, function: Callable[..., object]) -> bool:
-    return function.__module__ == naive.__name__ and not name.startswith("_")
+    return function.__module__ == mutants.__name__ and not name.startswith("_")

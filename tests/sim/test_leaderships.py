@@ -26,7 +26,7 @@ def violations_after(act: Callable[[ClusterWorld, SimManager], Awaitable[None]])
             leader = world.leader()
             assert leader is not None
             await act(world, leader)
-            return world.judge.violations
+            return world.invariants.violations
         finally:
             world.close()
 

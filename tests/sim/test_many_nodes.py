@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.dispatcher import HEARTBEAT_SECONDS
 from swarmlet.manager.dispatcher.liveness import MISSED_PERIODS, RETURN_SECONDS
-from tests.sim.fixtures import Stage, story
+from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 
 # A timeout ends whatever runs at that moment, and a simulated node that dies of it is Down.
@@ -23,11 +23,11 @@ GRACE_SECONDS = MISSED_PERIODS * HEARTBEAT_SECONDS + RETURN_SECONDS * NODES
 
 
 @story(workers=NODES - 3)
-async def test_no_node_is_called_down_and_no_task_moves_because_managers_come_and_go(stage: Stage) -> None:
+async def test_no_node_is_called_down_and_no_task_moves_because_managers_come_and_go(stage: Scenario) -> None:
     service_id = await stage.create(
         a_spec("web", REPLICAS, port=80, parallelism=5, constraints=("node.role==worker",))
     )
-    with stage.world.judge.truth.watching() as watcher:
+    with stage.world.invariants.truth.watching() as watcher:
         await stage.update(service_id, image="ok:2")
         for choose in (stage.leader, lambda: stage.followers()[0]):
             gone = choose()

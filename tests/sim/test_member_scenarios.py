@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.raft.state import LEADER, MEMBERSHIP, RaftSettings
-from tests.sim import mutants as naive
+from tests.sim import mutants
 from tests.sim.clock import run_virtually
 from tests.sim.disks import Disk
 from tests.sim.raftworld import World
@@ -215,11 +215,11 @@ def a_new_leader_answers_reads_from_the_past() -> list[str]:
         group.elect("a", "bc")
         group.talk("abc")
         group.lose()
-        told = group.propose("a", b"1")
+        reported = group.propose("a", b"1")
         group.players["a"].round()
         group.deliver("a", "b")
         group.deliver("b", "a")
-        assert told.acknowledged
+        assert reported.acknowledged
         group.crash("a")
 
         group.elect("b", "c", until_committed=False)
@@ -270,20 +270,20 @@ def an_entry_that_nobody_can_read_keeps_a_manager_from_starting() -> list[str]:
 
 
 SCENARIOS: list[tuple[Scenario, Callable[[], object]]] = [
-    (a_change_of_members_outlives_its_entry, naive.changes_of_members_stay_when_they_are_truncated),
-    (a_manager_cannot_answer_one_that_its_log_does_not_know, naive.addresses_only_from_the_log),
-    (those_without_a_vote_make_a_leader, naive.votes_of_anybody),
-    (what_is_left_of_a_group_leads_the_one_that_was_made_anew, naive.groups_without_generations),
-    (who_was_away_leads_by_the_vote_of_one_that_begins_anew, naive.votes_of_those_who_forgot),
-    (those_that_begin_anew_are_the_majority_that_they_were_once, naive.votes_of_those_who_forgot),
-    (also_when_they_have_got_a_snapshot, naive.votes_of_those_who_forgot),
-    (also_when_they_are_restarted, naive.votes_of_those_who_forgot),
-    (also_when_they_have_got_a_snapshot_and_are_restarted, naive.votes_of_those_who_forgot),
-    (a_write_is_acknowledged_that_is_on_no_disk, naive.entries_counted_before_they_are_on_disk),
-    (a_disk_that_forgot_is_never_brought_up_to_date, naive.confirmations_believed_for_ever),
-    (a_new_leader_answers_reads_from_the_past, naive.leaders_that_answer_at_once),
-    (an_entry_that_nobody_can_read_keeps_a_manager_from_starting, naive.messages_taken_at_their_word),
-    (a_manager_that_never_came_stops_all_writes, naive.members_that_count_before_they_are_there),
+    (a_change_of_members_outlives_its_entry, mutants.changes_of_members_stay_when_they_are_truncated),
+    (a_manager_cannot_answer_one_that_its_log_does_not_know, mutants.addresses_only_from_the_log),
+    (those_without_a_vote_make_a_leader, mutants.votes_of_anybody),
+    (what_is_left_of_a_group_leads_the_one_that_was_made_anew, mutants.groups_without_generations),
+    (who_was_away_leads_by_the_vote_of_one_that_begins_anew, mutants.votes_of_those_who_forgot),
+    (those_that_begin_anew_are_the_majority_that_they_were_once, mutants.votes_of_those_who_forgot),
+    (also_when_they_have_got_a_snapshot, mutants.votes_of_those_who_forgot),
+    (also_when_they_are_restarted, mutants.votes_of_those_who_forgot),
+    (also_when_they_have_got_a_snapshot_and_are_restarted, mutants.votes_of_those_who_forgot),
+    (a_write_is_acknowledged_that_is_on_no_disk, mutants.entries_counted_before_they_are_on_disk),
+    (a_disk_that_forgot_is_never_brought_up_to_date, mutants.confirmations_believed_for_ever),
+    (a_new_leader_answers_reads_from_the_past, mutants.leaders_that_answer_at_once),
+    (an_entry_that_nobody_can_read_keeps_a_manager_from_starting, mutants.messages_taken_at_their_word),
+    (a_manager_that_never_came_stops_all_writes, mutants.members_that_count_before_they_are_there),
 ]
 
 

@@ -18,7 +18,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.raft import leader
 from swarmlet.raft.state import LEADER, RaftSettings
-from tests.sim import mutants as naive
+from tests.sim import mutants
 from tests.sim.clock import run_virtually
 from tests.sim.raft_final_checks import check, settle
 from tests.sim.raftworld import World
@@ -41,7 +41,7 @@ def s1_a_late_ack_makes_the_leader_send_again_and_the_follower_drop_what_it_conf
         group.pass_time(0.2)
         group.players["a"].round()
         group.deliver("b", "a")
-        assert all(told.acknowledged for told in group.told)
+        assert all(reported.acknowledged for reported in group.told)
 
         group.deliver("a", "b", 1)
         group.crash("a")
@@ -144,7 +144,7 @@ def s6_a_caller_is_never_answered() -> list[str]:
     with scripted("abc") as group:
         group.elect("a", "bc")
         group.talk("abc")
-        told = group.propose("a", b"1")
+        reported = group.propose("a", b"1")
         group.players["a"].round()
         group.lose()
 
@@ -152,7 +152,7 @@ def s6_a_caller_is_never_answered() -> list[str]:
         for number in range(3):
             group.propose("b", b"other %d" % number)
         group.talk("abc")
-        return group.violations() + ([] if told.times == 1 else ["a caller waits for ever"])
+        return group.violations() + ([] if reported.times == 1 else ["a caller waits for ever"])
 
 
 def s6_a_caller_is_told_that_it_was_not_done_and_it_is() -> list[str]:
@@ -172,13 +172,13 @@ def s6_a_caller_is_told_that_it_was_not_done_and_it_is() -> list[str]:
 def s7_an_entry_that_fails_stops_every_manager() -> list[str]:
     with scripted("abc") as group:
         group.elect("a", "bc")
-        boom, told = group.propose("a", b"boom"), group.propose("a", b"1")
+        boom, reported = group.propose("a", b"boom"), group.propose("a", b"1")
         try:
             group.talk("abc")
         except KeyError:
             return ["the state machine's exception stopped a manager"]
         assert isinstance(boom.result, KeyError)
-        return group.violations() + ([] if told.acknowledged else ["nothing is applied any more"])
+        return group.violations() + ([] if reported.acknowledged else ["nothing is applied any more"])
 
 
 def s8_a_snapshot_with_a_part_missing_is_taken_up() -> list[str]:
@@ -368,28 +368,28 @@ def a_leader_that_was_asleep_answers_a_read_from_the_past() -> list[str]:
 SCENARIOS: list[tuple[Scenario, Callable[[], object]]] = [
     (
         s1_a_late_ack_makes_the_leader_send_again_and_the_follower_drop_what_it_confirmed,
-        naive.late_acks_count_backwards,
+        mutants.late_acks_count_backwards,
     ),
-    (s2_an_ack_of_a_former_term_counts_for_other_entries, naive.acks_without_a_term),
-    (s3_a_commit_index_covers_entries_that_were_never_compared, naive.commits_run_ahead),
-    (s4_a_conflicting_tail_is_never_repaired, naive.rejections_without_a_hint),
-    (s5_a_leader_that_is_alone_removes_everybody_else, naive.many_membership_changes_at_once),
-    (s6_a_caller_is_never_answered, naive.callers_forgotten),
-    (s6_a_caller_is_told_that_it_was_not_done_and_it_is, naive.callers_told_that_it_was_not_done),
-    (s7_an_entry_that_fails_stops_every_manager, naive.exceptions_of_the_state_machine_escape),
-    (s8_a_snapshot_with_a_part_missing_is_taken_up, naive.snapshots_taken_as_they_come),
-    (s9_a_vote_that_comes_twice_counts_twice, naive.votes_counted_by_message),
-    (s13_a_caller_gets_the_answer_of_another, naive.callers_known_by_index_alone),
+    (s2_an_ack_of_a_former_term_counts_for_other_entries, mutants.acks_without_a_term),
+    (s3_a_commit_index_covers_entries_that_were_never_compared, mutants.commits_run_ahead),
+    (s4_a_conflicting_tail_is_never_repaired, mutants.rejections_without_a_hint),
+    (s5_a_leader_that_is_alone_removes_everybody_else, mutants.many_membership_changes_at_once),
+    (s6_a_caller_is_never_answered, mutants.callers_forgotten),
+    (s6_a_caller_is_told_that_it_was_not_done_and_it_is, mutants.callers_told_that_it_was_not_done),
+    (s7_an_entry_that_fails_stops_every_manager, mutants.exceptions_of_the_state_machine_escape),
+    (s8_a_snapshot_with_a_part_missing_is_taken_up, mutants.snapshots_taken_as_they_come),
+    (s9_a_vote_that_comes_twice_counts_twice, mutants.votes_counted_by_message),
+    (s13_a_caller_gets_the_answer_of_another, mutants.callers_known_by_index_alone),
     (
         figure_8_an_entry_of_a_former_term_is_committed_by_counting,
-        naive.entries_of_former_terms_committed_by_counting,
+        mutants.entries_of_former_terms_committed_by_counting,
     ),
-    (a_manager_that_hears_nobody_deposes_the_leader, naive.elections_without_a_question_first),
-    (a_manager_that_does_not_hear_the_leader_deposes_it, naive.elections_that_ask_and_do_not_listen),
-    (a_manager_that_returns_deposes_the_leader, naive.elections_without_a_question_first),
-    (a_leader_that_is_cut_off_goes_on_leading, naive.leaders_that_never_step_down),
-    (a_vote_is_forgotten_in_a_crash, naive.votes_not_on_disk),
-    (a_leader_that_was_asleep_answers_a_read_from_the_past, naive.reads_on_trust),
+    (a_manager_that_hears_nobody_deposes_the_leader, mutants.elections_without_a_question_first),
+    (a_manager_that_does_not_hear_the_leader_deposes_it, mutants.elections_that_ask_and_do_not_listen),
+    (a_manager_that_returns_deposes_the_leader, mutants.elections_without_a_question_first),
+    (a_leader_that_is_cut_off_goes_on_leading, mutants.leaders_that_never_step_down),
+    (a_vote_is_forgotten_in_a_crash, mutants.votes_not_on_disk),
+    (a_leader_that_was_asleep_answers_a_read_from_the_past, mutants.reads_on_trust),
 ]
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tests.sim.registers import Answer, Use, is_linearizable
+from tests.sim.registers import Response, Use, is_linearizable
 
 
-def use(act: str, began: float, ended: float, answer: Answer = Answer.DONE, **more: object) -> Use:
+def use(act: str, began: float, ended: float, response: Response = Response.DONE, **more: object) -> Use:
     made = Use(act, began, **more)  # type: ignore[arg-type]
-    made.end(ended, answer)
+    made.end(ended, response)
     return made
 
 
@@ -29,18 +29,18 @@ def test_two_updates_of_one_version_fit_no_order() -> None:
     ]
 
     assert not is_linearizable(uses)
-    uses[2].end(5, Answer.REFUSED)
+    uses[2].end(5, Response.REFUSED)
     assert is_linearizable(uses)
 
 
 def test_a_refusal_without_a_reason_fits_no_order() -> None:
     created = use("create", 0, 1, value="a")
 
-    assert not is_linearizable([created, use("update", 2, 3, Answer.REFUSED, expects=A, value="b")])
+    assert not is_linearizable([created, use("update", 2, 3, Response.REFUSED, expects=A, value="b")])
 
 
 def test_a_write_of_unknown_outcome_may_be_done_late_or_never() -> None:
-    uses = [use("create", 0, 1, value="a"), use("update", 2, 3, Answer.UNKNOWN, expects=A, value="b")]
+    uses = [use("create", 0, 1, value="a"), use("update", 2, 3, Response.UNKNOWN, expects=A, value="b")]
 
     assert is_linearizable([*uses, use("read", 4, 5, saw=A), use("read", 6, 7, saw=B)])
     assert is_linearizable([*uses, use("update", 6, 7, expects=A, value="c"), use("read", 8, 9, saw=C)])

@@ -6,13 +6,13 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict
-from tests.sim.fixtures import Stage, story
+from tests.sim.fixtures import Scenario, story
 from tests.sim.hosts import manager_on
 
 
 @story(workers=1)
 async def test_a_replaced_leader_does_not_call_done_what_would_change_nothing_in_its_old_state(
-    stage: Stage,
+    stage: Scenario,
 ) -> None:
     old, others = stage.leader(), stage.followers()
     before = manager_on(stage.world, old).store.view.nodes.get("w0")

@@ -99,23 +99,23 @@ async def dial(
     network: Network,
     client: Process,
     address: str,
-    wanted: str,
+    desired: str,
     protocol: Callable[[], asyncio.Protocol],
     listener_on: Callable[[str], Listener],
 ) -> asyncio.BaseTransport:
     """As `transport.dialer.Dialer`. Raises Unavailable when nobody listens on the host."""
     await wait_for_connect(network, client, address)
     listener = listener_on(address)
-    if wanted not in listener.accept:
-        raise Unavailable(f"{address} does not speak {wanted}")
-    mine, accepted = Transport(protocol(), wanted), asyncio.get_running_loop().create_future()
+    if desired not in listener.accept:
+        raise Unavailable(f"{address} does not speak {desired}")
+    mine, accepted = Transport(protocol(), desired), asyncio.get_running_loop().create_future()
     theirs: list[Transport] = []
 
     def arrived(data: bytes) -> None:
         if not theirs:
             # The first that is sent only opens the connection.
-            theirs.append(Transport(listener.accept[wanted](client.host), wanted))
-            theirs[0].attach(lambda said: connection.send(1, said), lambda: connection.close(1))
+            theirs.append(Transport(listener.accept[desired](client.host), desired))
+            theirs[0].attach(lambda output: connection.send(1, output), lambda: connection.close(1))
             connection.send(1, b"")
         else:
             theirs[0].received(data)
@@ -128,7 +128,7 @@ async def dial(
         if data:
             mine.received(data)
         elif not accepted.done():
-            mine.attach(lambda said: connection.send(0, said), lambda: connection.close(0))
+            mine.attach(lambda output: connection.send(0, output), lambda: connection.close(0))
             accepted.set_result(None)
 
     def lost() -> None:

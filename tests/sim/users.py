@@ -21,7 +21,7 @@ from tests.sim.clusterworld import ClusterWorld
 from tests.sim.hosts import manager_on
 from tests.sim.network import call, open_stream
 from tests.sim.processes import Process
-from tests.sim.registers import Answer, Registers, State, Use
+from tests.sim.registers import Registers, Response, State, Use
 
 ATTEMPTS_MAX = 8
 SECOND = 1_000_000_000
@@ -61,9 +61,9 @@ class User:
     # ---- one question
 
     async def read(self, method: str, request: Any) -> Any:
-        return await self._ask(method, request, self.rng.choice(self.world.manager_names))
+        return await self._send_request(method, request, self.rng.choice(self.world.manager_names))
 
-    async def _ask(self, method: str, request: Any, name: str) -> Any:
+    async def _send_request(self, method: str, request: Any, name: str) -> Any:
         def handler() -> Any:
             return getattr(manager_on(self.world, name).control, method)
 
@@ -76,7 +76,9 @@ class User:
         is_uncertain = False
         for _ in range(ATTEMPTS_MAX):
             try:
-                response = await self._ask(method, request, self.rng.choice(self.world.manager_names))
+                response = await self._send_request(
+                    method, request, self.rng.choice(self.world.manager_names)
+                )
             except (UnknownOutcome, ConnectionLost):
                 is_uncertain = True
             except (NotLeader, Unavailable):
@@ -145,7 +147,7 @@ class User:
             use.saw = (got.service.spec.labels["made"], got.service.spec.labels["value"])
         except NotFound:
             pass
-        use.end(self.world.time(), Answer.DONE)
+        use.end(self.world.time(), Response.DONE)
         return use.saw
 
     async def put(self, register: str) -> None:
@@ -185,9 +187,9 @@ class User:
         try:
             await self.write(method, request)
         except (Conflict, NotFound):
-            use.end(self.world.time(), Answer.REFUSED)
+            use.end(self.world.time(), Response.REFUSED)
         else:
-            use.end(self.world.time(), Answer.DONE)
+            use.end(self.world.time(), Response.DONE)
 
     async def insist(self, act: Any) -> None:
         """Repeats `act()` until it is done."""
@@ -309,18 +311,20 @@ class Watching:
 
     def _compare_with_what_happened(self, response: pb.WatchResponse) -> None:
         """Every change in its order, and each once. What was deleted does not say when."""
-        told = []
+        reported = []
         for event in response.events:
             kind = str(event.object.WhichOneof("object"))
             if event.kind != pb.CHANGE_KIND_DELETE:
                 value = getattr(event.object, kind)
-                told.append((int(value.version.index), kind, str(value.id)))
-        if not told:
+                reported.append((int(value.version.index), kind, str(value.id)))
+        if not reported:
             return
-        last = max(index for index, _, _ in told)
+        last = max(index for index, _, _ in reported)
         if self._told_until is not None:
-            happened = self._world.judge.changes_between(self._told_until, last)
-            if told != happened:
-                differ = sorted({*told} ^ {*happened})[:3]
-                self._world.judge.violation(f"a watcher was not told what happened, as it happened: {differ}")
+            happened = self._world.invariants.changes_between(self._told_until, last)
+            if reported != happened:
+                differ = sorted({*reported} ^ {*happened})[:3]
+                self._world.invariants.violation(
+                    f"a watcher was not told what happened, as it happened: {differ}"
+                )
         self._told_until = last

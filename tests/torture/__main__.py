@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.torture.disks import DiskMissing
 from tests.torture.faults import SECONDS
 from tests.torture.powercuts import cut_many
-from tests.torture.rig import CALM_SECONDS_MAX, Settings
+from tests.torture.rig import CALM_TIMEOUT_SECONDS, Settings
 from tests.torture.torture import Outcome, torture
 
 
@@ -34,7 +34,7 @@ def main() -> int:
     parser.add_argument(
         "--calm-seconds",
         type=float,
-        default=CALM_SECONDS_MAX,
+        default=CALM_TIMEOUT_SECONDS,
         help="how long a healed cluster may take to be whole; more on a busy machine (default: %(default)s)",
     )
     parser.add_argument(

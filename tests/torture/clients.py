@@ -82,7 +82,7 @@ class Client:
         service = pb.Service()
         try:
             request = pb.GetServiceRequest(reference=register)
-            call = self._connections[manager].control.GetService(request, timeout=self._patience())
+            call = self._connections[manager].control.GetService(request, timeout=self._timeout())
             service.CopyFrom((await told(call)).service)
         except NotFound:
             pass
@@ -119,11 +119,11 @@ class Client:
         self, operation: Operation, ask: Callable[[NodeClient, float], Awaitable[_Answer]]
     ) -> None:
         """Asks, mostly again under the same operation id where the outcome is unknown."""
-        asked = monotonic()
+        requested = monotonic()
         for attempt in range(ATTEMPTS_MAX):
             operation.via = self._rng.choice(list(self._connections))
             try:
-                answer = await told(ask(self._connections[operation.via], self._patience()))
+                response = await told(ask(self._connections[operation.via], self._timeout()))
             except (AlreadyExists, NotFound, Conflict) as error:
                 # An attempt before may still be on its way: then the outcome stays open.
                 if attempt == 0:
@@ -134,13 +134,13 @@ class Client:
                     return
                 await asyncio.sleep(self._rng.uniform(0, 0.3))
                 continue
-            operation.index = answer.index
+            operation.index = response.index
             self._history.end(operation, "done")
-            self._progress.acknowledged_at.append(asked)
+            self._progress.acknowledged_at.append(requested)
             self._progress.told.set()
             return
 
-    def _patience(self) -> float:
+    def _timeout(self) -> float:
         return self._rng.uniform(*CALL_SECONDS)
 
 

@@ -50,8 +50,8 @@ class Disk:
             _run(*_MAKE, *_EAGER, str(self.image))
             self._mount()
         except (OSError, subprocess.CalledProcessError) as error:
-            said = error.stderr if isinstance(error, subprocess.CalledProcessError) else error
-            raise DiskMissing(f"cannot mount an image on a loop device: {said}") from error
+            output = error.stderr if isinstance(error, subprocess.CalledProcessError) else error
+            raise DiskMissing(f"cannot mount an image on a loop device: {output}") from error
         (self.mount / "lost+found").rmdir()
         self.mount.chmod(0o700)
         sync_directory(self.mount)

@@ -24,11 +24,11 @@ from tests.torture.rig import Rig
 
 STEADY_REPLICAS = 3
 _STEADY_COMMAND = ("sleep", "86399")
-_LOOK_SECONDS = 0.2
-_STOP_SECONDS_MAX = 20.0
+_POLL_SECONDS = 0.2
+_STOP_TIMEOUT_SECONDS = 20.0
 _LEADS = re.compile(r"this manager leads.*\bterm=(\d+)")
 _SGR = re.compile(r"\x1b\[[0-9;]*m")
-_READ_SECONDS_MAX = 5.0
+_READ_TIMEOUT_SECONDS = 5.0
 
 
 async def create_steady_service(rig: Rig) -> None:
@@ -92,7 +92,7 @@ async def _insisted(reader: Client, register: str, manager: str) -> pb.Service:
     while True:
         if (service := await reader.read(register, manager)) is not None:
             return service
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def _check_steady_service(rig: Rig, deadline: float) -> None:
@@ -100,7 +100,7 @@ async def _check_steady_service(rig: Rig, deadline: float) -> None:
         late = ""
         try:
             async with rig.lab.connect(rig.managers[0]) as client:
-                tasks = await client.tasks(timeout=_READ_SECONDS_MAX, service="steady")
+                tasks = await client.tasks(timeout=_READ_TIMEOUT_SECONDS, service="steady")
             running = sum(is_running(task) for task in tasks)
             up = len(await asyncio.to_thread(_steady_processes, rig))
             if (running, up) != (STEADY_REPLICAS, STEADY_REPLICAS):
@@ -112,7 +112,7 @@ async def _check_steady_service(rig: Rig, deadline: float) -> None:
         if monotonic() > deadline:
             rig.violation(f"the service of {STEADY_REPLICAS} replicas has not converged: {late}")
             return
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _steady_processes(rig: Rig) -> list[int]:
@@ -150,12 +150,12 @@ async def _check_managers_hold_the_same(rig: Rig) -> None:
             what = sorted({(kind, key) for kind, key, _ in differing - common})
             rig.violation(f"{', '.join(held)} do not hold the same in the end: {what[:6]}")
             return
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def _held(client: NodeClient) -> frozenset[tuple[str, str, bytes]]:
     metadata = ((STALE_METADATA, "1"),)
-    control, seconds = client.control, _READ_SECONDS_MAX
+    control, seconds = client.control, _READ_TIMEOUT_SECONDS
     services = await told(control.ListServices(pb.ListServicesRequest(), timeout=seconds, metadata=metadata))
     tasks = await told(control.ListTasks(pb.ListTasksRequest(), timeout=seconds, metadata=metadata))
     nodes = await told(control.ListNodes(pb.ListNodesRequest(), timeout=seconds, metadata=metadata))
@@ -198,7 +198,7 @@ async def _stop_and_examine(rig: Rig) -> None:
         processes.send(pids[name], signal.SIGTERM)
     for name in rig.nodes:
         try:
-            async with asyncio.timeout(_STOP_SECONDS_MAX):
+            async with asyncio.timeout(_STOP_TIMEOUT_SECONDS):
                 await asyncio.gather(*(processes.gone(pid) for pid in pids[name]))
         except TimeoutError:
             rig.violation(f"{name} does not stop when told to:{rig.log_end(name)}")

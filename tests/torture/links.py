@@ -11,7 +11,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from swarmlet.lab import partitions as cuts
+from swarmlet.lab import partitions
 from swarmlet.lab.layout import NodeLayout
 
 _DEPTH = 1
@@ -55,7 +55,7 @@ def _chain(one: NodeLayout, other: NodeLayout, hook: str) -> str:
 
 def _of(lab_id: str, node: NodeLayout) -> str:
     """Matches packets of the node's sockets."""
-    path = cuts.group_path(lab_id, node.name)
+    path = partitions.group_path(lab_id, node.name)
     assert path is not None
     return f'socket cgroupv2 level {_DEPTH} "{path.relative_to(_CGROUP_ROOT)}"'
 

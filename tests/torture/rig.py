@@ -20,8 +20,7 @@ from time import monotonic
 from typing import TextIO
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, layout, processes
-from swarmlet.lab import partitions as cuts
+from swarmlet.lab import cluster, layout, partitions, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.processes import log_tail
 from tests.torture import links
@@ -30,7 +29,7 @@ from tests.torture.disks import Disk, place
 from tests.torture.history import History
 
 REGISTERS = 6
-CALM_SECONDS_MAX = 15.0
+CALM_TIMEOUT_SECONDS = 15.0
 """How long after everything was healed the cluster may take to be whole again; more on a busy machine."""
 DISK_FULL = "No space left on device"
 _LOG_LINES = 15
@@ -45,7 +44,7 @@ class Settings:
     seed: int
     managers: int = 3
     workers: int = 1
-    calm_seconds: float = CALM_SECONDS_MAX
+    calm_seconds: float = CALM_TIMEOUT_SECONDS
     tell: Callable[[str], None] = lambda _: None
     """Hears of everything that is noted, as it happens."""
     is_enough: Callable[[], bool] = lambda: False
@@ -249,7 +248,7 @@ def _clear(lab: Lab, disks: dict[str, Disk], directories: Iterable[Path]) -> Non
 
 def can_cut() -> bool:
     with contextlib.suppress(SwarmletError):
-        cuts.require_cut()
+        partitions.require_cut()
         return True
     return False
 

@@ -25,28 +25,28 @@ def test_a_cut_pair_does_not_reach_each_other_until_it_is_healed(
     peers: list[Peer], nodes: list[NodeLayout]
 ) -> None:
     one, other, third = peers
-    assert one.ask("open", other)
+    assert one.send_request("open", other)
 
     links.cut_pair(LAB, nodes[0], nodes[1], one_way=False)
 
-    assert not one.ask("talk", other)
-    assert not one.ask("open", other)
-    assert not other.ask("open", one)
-    assert one.ask("open", third)
-    assert third.ask("open", other)
+    assert not one.send_request("talk", other)
+    assert not one.send_request("open", other)
+    assert not other.send_request("open", one)
+    assert one.send_request("open", third)
+    assert third.send_request("open", other)
     links.heal_pair(LAB, nodes[0], nodes[1])
-    assert one.ask("open", other)
-    assert other.ask("open", one)
+    assert one.send_request("open", other)
+    assert other.send_request("open", one)
 
 
 def test_what_one_sends_to_the_other_is_dropped_when_a_pair_is_cut_one_way(
     peers: list[Peer], nodes: list[NodeLayout]
 ) -> None:
     one, other, _ = peers
-    assert other.ask("open", one)
+    assert other.send_request("open", one)
 
     links.cut_pair(LAB, nodes[0], nodes[1], one_way=True)
 
-    assert not other.ask("talk", one)
+    assert not other.send_request("talk", one)
     links.heal_pair(LAB, nodes[0], nodes[1])
-    assert other.ask("talk", one)
+    assert other.send_request("talk", one)

@@ -13,7 +13,7 @@ from tests.torture.final_checks import check_registers
 from tests.torture.powercuts import lose_power
 from tests.torture.rig import Settings, rig
 
-CALM_SECONDS_MAX = 60.0
+CALM_TIMEOUT_SECONDS = 60.0
 """Machines that run tests are busy."""
 UNTRUE_SYNC = """
 import os
@@ -32,7 +32,7 @@ async def test_power_cuts_find_a_log_that_is_not_synced(monkeypatch: pytest.Monk
         monkeypatch.setenv("PYTHONPATH", modules, prepend=":")
 
         try:
-            settings = Settings(seed=1, workers=0, calm_seconds=CALM_SECONDS_MAX)
+            settings = Settings(seed=1, workers=0, calm_seconds=CALM_TIMEOUT_SECONDS)
             async with rig(settings, with_disks=True) as made:
                 lying.touch()
                 async with made.clients(2, random.Random(1)):

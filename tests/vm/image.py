@@ -95,13 +95,15 @@ def _pack(root: Path, key: Path) -> None:
 
 def _mirror() -> tuple[str, str]:
     """Where this machine gets Debian from, and which release."""
-    said = subprocess.run(
+    output = subprocess.run(
         ["apt-get", "indextargets", "--format", "$(ORIGIN) $(COMPONENT) $(REPO_URI) $(CODENAME)"],
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    _, _, mirror, suite = next(line for line in said.splitlines() if line.startswith("Debian main ")).split()
+    _, _, mirror, suite = next(
+        line for line in output.splitlines() if line.startswith("Debian main ")
+    ).split()
     return mirror, suite
 
 

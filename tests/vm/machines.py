@@ -15,7 +15,7 @@ from tests.deploy.machines import Machines
 from tests.vm import image, uml
 
 _MEMORY_MIB = 1024
-_HALT_SECONDS_MAX = 300.0
+_HALT_TIMEOUT_SECONDS = 300.0
 
 
 class VirtualMachines(Machines):
@@ -60,5 +60,5 @@ class VirtualMachines(Machines):
     def halt(self, name: str) -> None:
         """As its own administrator does; returns when it is off."""
         self.run(name, "systemctl", "poweroff")
-        self._running[name].wait(_HALT_SECONDS_MAX)
+        self._running[name].wait(_HALT_TIMEOUT_SECONDS)
         del self._running[name]

@@ -75,10 +75,10 @@ def until_the_stack_is_whole(machines) -> None:
 def test_install_sets_up_the_kernel_and_takes_dockers_socket(machines):
     on_both(machines, "systemctl start docker; docker import - web:1", root_file_system())
 
-    said = on_both(machines, "/opt/swarmlet/bin/swarmlet system install --as-docker 2>&1")
+    output = on_both(machines, "/opt/swarmlet/bin/swarmlet system install --as-docker 2>&1")
 
-    assert all("Swarmlet answers at /run/docker.sock" in each and "WARNING" not in each for each in said), (
-        said
+    assert all("Swarmlet answers at /run/docker.sock" in each and "WARNING" not in each for each in output), (
+        output
     )
     assert on_both(machines, "cat /proc/sys/net/netfilter/nf_conntrack_max") == ["1048576\n"] * 2
 
@@ -86,8 +86,8 @@ def test_install_sets_up_the_kernel_and_takes_dockers_socket(machines):
 def test_plain_docker_makes_a_swarm_and_deploys_a_stack(machines):
     # Programs take seconds to start here.
     init = ("--advertise-addr", machines.address("node1"), "--dispatcher-heartbeat", "15s")
-    said = machines.run("node1", "docker", "swarm", "init", *init)
-    machines.run("node2", *next(line for line in said.splitlines() if "--token" in line).split())
+    output = machines.run("node1", "docker", "swarm", "init", *init)
+    machines.run("node2", *next(line for line in output.splitlines() if "--token" in line).split())
     deploy = ("docker", "stack", "deploy", "--resolve-image", "never", "-c", "-", "site")
     machines.run("node1", *deploy, stdin=STACK.encode())
 

@@ -17,8 +17,8 @@ from tests.deploy.site import Site, changes, until
 from tests.vm.lab import NODES, bare_machines, why_not
 from tests.vm.machines import VirtualMachines
 
-PATIENCE_SECONDS = 300.0
-REQUEST_SECONDS_MAX = 30.0
+TIMEOUT_SECONDS = 300.0
+REQUEST_TIMEOUT_SECONDS = 30.0
 
 pytestmark = [pytest.mark.vm, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -35,28 +35,28 @@ def members(*names: str) -> set[str]:
     return {f"{name} Ready Active manager" for name in names}
 
 
-def until_members(site: Site, asked: str, wanted: set[str]) -> None:
+def until_members(site: Site, requested: str, desired: set[str]) -> None:
     def so() -> bool:
         # While it boots, its daemon does not answer.
         with suppress(AssertionError):
-            return site.nodes(asked) == wanted
+            return site.nodes(requested) == desired
         return False
 
-    until(so, f"{asked} sees {wanted}", timeout=PATIENCE_SECONDS)
+    until(so, f"{requested} sees {desired}", timeout=TIMEOUT_SECONDS)
 
 
 def until_three_replicas_run_on(site: Site, *names: str) -> None:
     until(
         lambda: sum(len(site.containers(name)) for name in names) == 3,
         f"three replicas on {names}",
-        timeout=PATIENCE_SECONDS,
+        timeout=TIMEOUT_SECONDS,
     )
 
 
 def answers(site: Site, name: str) -> bool:
     """Whether the published port does there."""
     url = f"http://{site.machines.address(name)}:8080/passwd"
-    with suppress(OSError), urllib.request.urlopen(url, timeout=REQUEST_SECONDS_MAX) as response:
+    with suppress(OSError), urllib.request.urlopen(url, timeout=REQUEST_TIMEOUT_SECONDS) as response:
         return bool(response.read().startswith(b"root:"))
     return False
 
@@ -98,7 +98,7 @@ def test_systemd_starts_a_killed_daemon_again_and_its_tasks_run_on(site: Site) -
     until(
         lambda: site.machines.run("node2", *state).split() == ["1", "active"],
         "another daemon",
-        timeout=PATIENCE_SECONDS,
+        timeout=TIMEOUT_SECONDS,
     )
     assert site.containers("node2") == before
 
@@ -127,7 +127,7 @@ def test_a_machine_that_has_power_again_comes_back_by_itself(site: Site) -> None
     site.machines.boot("node3")
 
     until_members(site, "node3", members(*NODES))
-    until(lambda: answers(site, "node3"), "node3 answers at the port", timeout=PATIENCE_SECONDS)
+    until(lambda: answers(site, "node3"), "node3 answers at the port", timeout=TIMEOUT_SECONDS)
     assert balanced_to(site, "node3") == 3
 
 

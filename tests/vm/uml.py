@@ -16,7 +16,7 @@ from pathlib import Path
 KERNEL = Path("/usr/bin/linux.uml")
 MODULES = Path("/usr/lib/uml/modules")
 _SHARED_MEMORY = Path("/dev/shm")
-_END_SECONDS_MAX = 10.0
+_END_TIMEOUT_SECONDS = 10.0
 _NAME = "kernel"
 
 
@@ -51,7 +51,7 @@ def power_off(process: subprocess.Popen[bytes]) -> None:
     """Ends a kernel with all its processes, as a power failure does."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
-    process.wait(_END_SECONDS_MAX)
+    process.wait(_END_TIMEOUT_SECONDS)
 
 
 def _memory_directory(out: Path, memory_mib: int) -> Path:

@@ -9,7 +9,7 @@ from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import tell_each
+from swarmlet.cli.requests import print_each
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 _HEADERS = {
@@ -52,14 +52,14 @@ def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> Non
         role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
     )
     client = options.connect()
-    answer = client.read(client.local.OpenDashboard, request)
-    click.echo(answer.url)
-    notes = [f"The link works once, within the next {answer.valid_seconds // 60} minutes."]
-    port = answer.url.partition("://127.0.0.1:")[2].partition("/")[0]
+    response = client.read(client.local.OpenDashboard, request)
+    click.echo(response.url)
+    notes = [f"The link works once, within the next {response.valid_seconds // 60} minutes."]
+    port = response.url.partition("://127.0.0.1:")[2].partition("/")[0]
     if port:
         notes.append(f"From another computer, first run: ssh -L {port}:127.0.0.1:{port} {gethostname()}")
-    if answer.fingerprint:
-        notes.append(f"SHA-256 fingerprint of the certificate: {answer.fingerprint}")
+    if response.fingerprint:
+        notes.append(f"SHA-256 fingerprint of the certificate: {response.fingerprint}")
     click.echo("\n".join(notes), err=True)
 
 
@@ -130,7 +130,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
     """Remove access tokens: whoever uses one is logged out"""
     client = options.connect()
     method = client.control.RemoveAccessToken
-    tell_each(args, lambda name: client.write(method, pb.RemoveAccessTokenRequest(name=name)))
+    print_each(args, lambda name: client.write(method, pb.RemoveAccessTokenRequest(name=name)))
 
 
 def _role_of(word: str) -> pb.AccessRole.ValueType:

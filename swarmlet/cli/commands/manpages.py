@@ -8,7 +8,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from swarmlet import __version__
-from swarmlet.cli.commandtree import Described, Flag, described_commands
+from swarmlet.cli.commandtree import CommandInfo, Flag, command_infos
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command
 from swarmlet.cli.framework.completion import files
@@ -21,7 +21,7 @@ COMPLETIONS = {
 }
 
 
-def page(command: Described, below: list[Described]) -> str:
+def page(command: CommandInfo, below: list[CommandInfo]) -> str:
     """The man page of one command, in man(7)'s macros."""
     lines = [
         f'.TH "{_name(command.path).upper()}" 1 "" "Swarmlet {__version__}" "Swarmlet"',
@@ -81,7 +81,7 @@ def manual(args: tuple[str, ...]) -> None:
 def manual_files() -> dict[str, str]:
     """The text of each file, by its path below a directory like /usr/local/share."""
     texts = {}
-    commands = described_commands()
+    commands = command_infos()
     for command in commands:
         below = [each for each in commands if each.above == command.path]
         texts[f"man/man1/{_name(command.path)}.1"] = page(command, below)

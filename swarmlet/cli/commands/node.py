@@ -15,7 +15,7 @@ from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
-from swarmlet.cli.requests import availability_of, filters_of, tell_each, warn
+from swarmlet.cli.requests import availability_of, filters_of, print_each, warn
 from swarmlet.cli.values import natural_key
 
 if TYPE_CHECKING:
@@ -96,10 +96,10 @@ def _manager_status(found: pb.Node) -> str:
     return pretty_word(word_of(pb.Reachability, found.manager_status.reachability))
 
 
-def _tls_status(own: pb.TLSInfo, wanted: pb.TLSInfo) -> str:
-    if not own.trust_root or not wanted.trust_root:
+def _tls_status(own: pb.TLSInfo, desired: pb.TLSInfo) -> str:
+    if not own.trust_root or not desired.trust_root:
         return "Unknown"
-    return "Ready" if own == wanted else "Needs Rotation"
+    return "Ready" if own == desired else "Needs Rotation"
 
 
 @node.command("ps", usage="[OPTIONS] [NODE...]", completes=_complete)
@@ -234,4 +234,4 @@ def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
         response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
         warn(response.warnings, f"WARNING: {reference}: ")
 
-    tell_each(args, remove)
+    print_each(args, remove)

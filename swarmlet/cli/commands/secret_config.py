@@ -24,9 +24,9 @@ from swarmlet.cli.framework.completion import files, in_turn, names, words
 from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, tell_each
+from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import natural_key
-from swarmlet.cli.wait.timeout import Patience, wait_timeout_flag
+from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -135,7 +135,7 @@ def _add_update(group: Group, word: str) -> None:
         label_add: tuple[str, ...],
         label_rm: tuple[str, ...],
         quiet: bool,
-        wait_timeout: Patience | None,
+        wait_timeout: WaitTimeout | None,
     ) -> None:
         from swarmlet.cli.commands.service.spec import key_values
 
@@ -151,9 +151,9 @@ def _add_update(group: Group, word: str) -> None:
                 current.spec.labels.pop(label, None)
 
         client = options.connect()
-        answer = client.update(_kind(word), reference, edit)
+        response = client.update(_kind(word), reference, edit)
         click.echo(reference)
-        updated = getattr(answer, word)
+        updated = getattr(response, word)
         if data and updated.changed_outside_stack:
             stack = updated.spec.labels.get(STACK_LABEL, "")
             click.echo(
@@ -162,7 +162,7 @@ def _add_update(group: Group, word: str) -> None:
                 err=True,
             )
         if data and not detach:
-            _wait_for_users(client, answer.service_ids, wait_timeout, quiet=quiet)
+            _wait_for_users(client, response.service_ids, wait_timeout, quiet=quiet)
 
 
 def _add_rm(group: Group, word: str) -> None:
@@ -175,7 +175,7 @@ def _add_rm(group: Group, word: str) -> None:
     @click.pass_obj
     def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
         client = options.connect()
-        tell_each(args, lambda reference: client.remove(_kind(word), reference))
+        print_each(args, lambda reference: client.remove(_kind(word), reference))
 
 
 def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
@@ -195,14 +195,14 @@ def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
 
 
 def _wait_for_users(
-    client: Client, service_ids: Iterable[str], patience: Patience | None, *, quiet: bool
+    client: Client, service_ids: Iterable[str], timeout: WaitTimeout | None, *, quiet: bool
 ) -> None:
     from swarmlet.cli.wait.progress import wait_for_services
 
     users = [client.get(pb.Service, service_id) for service_id in service_ids]
     for service in () if quiet else users:
         click.echo(f"updating service {service.spec.name}")
-    wait_for_services(client, users, patience=patience, quiet=quiet)
+    wait_for_services(client, users, timeout=timeout, quiet=quiet)
 
 
 secret = _noun("secret", ("ID", "Name", "Driver", "CreatedAt", "UpdatedAt"))

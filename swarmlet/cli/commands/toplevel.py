@@ -36,9 +36,9 @@ def version(options: GlobalOptions, template: str | None) -> None:
     failure: CliError | None = None
     try:
         client = options.connect()
-        answer = client.read(client.local.Info, pb.SwarmInfoRequest())
+        response = client.read(client.local.Info, pb.SwarmInfoRequest())
         shown["Server"] = Fields(
-            Version=answer.version, **machine, Runtime=answer.runtime, FeatureLevel=answer.feature_level
+            Version=response.version, **machine, Runtime=response.runtime, FeatureLevel=response.feature_level
         )
     except CliError as error:
         failure = error

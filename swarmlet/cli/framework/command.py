@@ -30,7 +30,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 FALSE_PREFIX = "--false-"
 
 
-class UsageMistake(CliError):
+class UsageError(CliError):
     """A wrong flag or argument; the usage line is printed after the text."""
 
     def __init__(self, text: str, context: click.Context, *, exit_code: int = 125, see: str = "Run") -> None:
@@ -40,12 +40,12 @@ class UsageMistake(CliError):
         self.exit_code = exit_code
 
 
-def unknown_flag(ctx: click.Context, name: str, text: str = "") -> UsageMistake:
+def unknown_flag(ctx: click.Context, name: str, text: str = "") -> UsageError:
     """The error for a flag that does not exist, with the flag that was probably meant."""
     from swarmlet.cli.framework import suggestions
 
     text = text or f"unknown flag: {name}"
-    return UsageMistake(f"{text}\n{suggestions.for_flag(ctx, name)}".rstrip(), ctx)
+    return UsageError(f"{text}\n{suggestions.for_flag(ctx, name)}".rstrip(), ctx)
 
 
 def usage_line(context: click.Context) -> str:
@@ -93,13 +93,11 @@ class Flag(click.ParamType):  # type: ignore[type-arg,unused-ignore]
             assert param is not None and ctx is not None
             if self._must_be:
                 flag = max(param.opts, key=len)
-                raise UsageMistake(f'{flag} must be {self._must_be}, not "{value}"', ctx) from None
+                raise UsageError(f'{flag} must be {self._must_be}, not "{value}"', ctx) from None
             if str(error).startswith("must be "):
-                raise UsageMistake(f"{max(param.opts, key=len)} {error}", ctx) from None
+                raise UsageError(f"{max(param.opts, key=len)} {error}", ctx) from None
             quoted = '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
-            raise UsageMistake(
-                f'invalid argument {quoted} for "{_names(param)}" flag: {error}', ctx
-            ) from None
+            raise UsageError(f'invalid argument {quoted} for "{_names(param)}" flag: {error}', ctx) from None
 
     def get_metavar(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
         return self.name
@@ -168,7 +166,7 @@ class Command(click.Command):
         return rest
 
     def _checked(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """`args` with `--flag=false` rewritten for click; raises UsageMistake for a wrong flag."""
+        """`args` with `--flag=false` rewritten for click; raises UsageError for a wrong flag."""
         options: dict[str, click.Option] = {}
         for param in self.get_params(ctx):
             if isinstance(param, click.Option):
@@ -186,7 +184,7 @@ class Command(click.Command):
             checked += filter(None, (found.before, found.text))
             if found.needs_value:
                 if not pending:
-                    raise UsageMistake(f"flag needs an argument: {found.described}", ctx)
+                    raise UsageError(f"flag needs an argument: {found.described}", ctx)
                 checked.append(pending.pop(0))
         return checked
 
@@ -195,18 +193,18 @@ class Command(click.Command):
         if given >= least and (greatest is None or given <= greatest):
             return
         if greatest == 0:
-            wanted = "accepts no arguments"
+            desired = "accepts no arguments"
         elif least == greatest:
-            wanted = f"requires {least} argument{'s' * (least != 1)}"
+            desired = f"requires {least} argument{'s' * (least != 1)}"
         elif given < least:
-            wanted = f"requires at least {least} argument{'s' * (least != 1)}"
+            desired = f"requires at least {least} argument{'s' * (least != 1)}"
         else:
-            wanted = f"requires at most {greatest} argument{'s' * (greatest != 1)}"
+            desired = f"requires at most {greatest} argument{'s' * (greatest != 1)}"
         from swarmlet.cli.framework import suggestions
 
-        text = f"{ctx.find_root().info_name}: '{ctx.command_path}' {wanted}\n"
+        text = f"{ctx.find_root().info_name}: '{ctx.command_path}' {desired}\n"
         text += suggestions.for_arguments(ctx, ctx.params.get("args", ()))
-        raise UsageMistake(text.rstrip(), ctx, exit_code=1, see="See")
+        raise UsageError(text.rstrip(), ctx, exit_code=1, see="See")
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write(usage_line(ctx) + "\n")
@@ -261,7 +259,7 @@ def _switch(ctx: click.Context, option: click.Option, name: str, value: str) -> 
     try:
         is_on = parse_bool(value)
     except ValueError as error:
-        raise UsageMistake(f"{name} {error}", ctx) from None
+        raise UsageError(f"{name} {error}", ctx) from None
     return name if is_on or not option.secondary_opts else option.secondary_opts[0]
 
 
@@ -362,7 +360,7 @@ class Group(click.Group):
         from swarmlet.cli.framework import suggestions
 
         text = f"{ctx.find_root().info_name}: unknown command: {ctx.command_path} {name}\n"
-        raise UsageMistake((text + suggestions.for_command(ctx, name, args[1:])).rstrip(), ctx, exit_code=1)
+        raise UsageError((text + suggestions.for_command(ctx, name, args[1:])).rstrip(), ctx, exit_code=1)
 
     def _show_help(self, ctx: click.Context, path: Sequence[str]) -> NoReturn:
         """Handles `help service create` like `service create --help`."""
@@ -371,7 +369,7 @@ class Group(click.Group):
             group = context.command
             command = group.get_command(context, name) if isinstance(group, click.Group) else None
             if command is None:
-                raise UsageMistake(f"unknown help topic: {' '.join(path)}", context, exit_code=1)
+                raise UsageError(f"unknown help topic: {' '.join(path)}", context, exit_code=1)
             context = click.Context(command, info_name=name, parent=context)
         click.echo(context.get_help())
         ctx.exit()
@@ -450,8 +448,8 @@ class Root(Group):
             # An error that names no file is about the output: commands handle those of connections
             # themselves.
             _drop_output()
-            told = str(error) if error.filename else f"cannot write the output: {error.strerror or error}"
-            click.echo(told, err=True)
+            reported = str(error) if error.filename else f"cannot write the output: {error.strerror or error}"
+            click.echo(reported, err=True)
             sys.exit(1)
         sys.exit(result if isinstance(result, int) else 0)
 
@@ -463,6 +461,6 @@ def _drop_output() -> None:
 
 def _fail(text: str, error: click.UsageError) -> NoReturn:
     if error.ctx is not None:
-        text = str(UsageMistake(text, error.ctx))
+        text = str(UsageError(text, error.ctx))
     click.echo(text, err=True)
     sys.exit(125)

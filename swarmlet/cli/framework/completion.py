@@ -21,13 +21,13 @@ def files(_ctx: click.Context, text: str) -> list[CompletionItem]:
     return [CompletionItem(text, type="file")]
 
 
-def names(noun: str) -> Offer:
+def names(kind: str) -> Offer:
     """The names of the cluster's "services", "nodes", ...; none when no daemon answers."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str]:
         from swarmlet.cli.requests import complete
 
-        return complete(noun, ctx, text)
+        return complete(kind, ctx, text)
 
     return offer
 

@@ -15,7 +15,7 @@ import click
 if TYPE_CHECKING:
     from swarmlet.cli.options import GlobalOptions
 
-_NOUNS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
+_COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
 """Searched in this order for a command that was typed without its noun."""
 
 _HABITS: Mapping[str, str] = {
@@ -115,10 +115,10 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
     found = nearest(name, group.list_commands(ctx))
     if found is not None:
         return _did_you_mean(f"{ctx.command_path} {found}")
-    for noun in _NOUNS:
-        below = root.command.get_command(ctx, noun)
+    for kind in _COMMAND_GROUPS:
+        below = root.command.get_command(ctx, kind)
         if isinstance(below, click.Group) and below.get_command(ctx, name) is not None:
-            return _did_you_mean(f"{root.info_name} {noun} {name}")
+            return _did_you_mean(f"{root.info_name} {kind} {name}")
     return ""
 
 

@@ -125,10 +125,10 @@ class TerminalDisplay(Display):
         self._out.flush()
 
     def _redraw(self, above: str = "") -> None:
-        room = self._room()
+        capacity = self._room()
         lines = list(self._lines.values())
-        if len(lines) > room:
-            lines = [*lines[: room - 1], self._cut(f"... and {len(lines) - room + 1} more")]
+        if len(lines) > capacity:
+            lines = [*lines[: capacity - 1], self._cut(f"... and {len(lines) - capacity + 1} more")]
         back = f"\x1b[{self._drawn}A\r\x1b[J" if self._drawn else ""
         self._out.write(back + above + "".join(f"{line}\n" for line in lines))
         self._drawn = len(lines)

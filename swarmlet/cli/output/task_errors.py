@@ -26,8 +26,8 @@ def reason_of(task: pb.Task) -> str:
 def state_of(task: pb.Task) -> str:
     """The task's current step, while nothing is wrong with it."""
     word = word_of(pb.TaskState, task.status.state)
-    said = task.status.message
-    return f"{word} ({said})" if said and said not in (word, "started", "prepared") else word
+    reported = task.status.message
+    return f"{word} ({reported})" if reported and reported not in (word, "started", "prepared") else word
 
 
 def what_follows(failed: pb.Task, *, is_given_up: bool) -> str:

@@ -9,7 +9,7 @@ has converged when each of its tasks
 
 or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
 failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
-has made no progress for as long as the user's `Patience` lasts.
+has made no progress for as long as the user's `WaitTimeout` lasts.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision
-from swarmlet.api.taskstate import has_completed, is_running, is_terminal, is_wanted
+from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.task_errors import reason_of, state_of, together, told, what_follows
 from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.timeout import Patience
+from swarmlet.cli.wait.timeout import WaitTimeout
 
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
-LOOK_AGAIN_SECONDS = 1.0
+REQUEUE_SECONDS = 1.0
 SLOW_SECONDS = 10.0
 
 ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
@@ -55,7 +55,7 @@ class NotConverged(CliError):
 class GaveUp(NotConverged):
     """A service has made no progress for as long as the user is willing to wait."""
 
-    def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: Patience, *, is_new: bool):
+    def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: WaitTimeout, *, is_new: bool):
         self.name, self.reasons, self.after, self.is_new = name, reasons, after, is_new
         super().__init__(gave_up([self], f"service ps {name}"))
 
@@ -86,7 +86,7 @@ class Slot:
 
 
 @dataclass
-class Outlook:
+class ConvergenceStatus:
     """How far a service has converged."""
 
     service: pb.Service
@@ -103,7 +103,7 @@ class Outlook:
     """Which published ports do not answer yet, although all tasks run."""
     troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Reasons, with the names of the tasks that they affect."""
-    look_again_seconds: float = LOOK_AGAIN_SECONDS
+    requeue_after_seconds: float = REQUEUE_SECONDS
     """The time after which the result may change without an event."""
 
     @property
@@ -130,7 +130,7 @@ class Outlook:
 
 
 @dataclass
-class _Course:
+class _SlotHistory:
     """What `look` remembers of a slot until the next call."""
 
     best: float = -1
@@ -152,7 +152,7 @@ class Convergence:
     def __init__(
         self,
         change: pb.Service,
-        patience: Patience,
+        timeout: WaitTimeout,
         nodes: Nodes,
         *,
         is_changed: bool = True,
@@ -161,7 +161,7 @@ class Convergence:
     ) -> None:
         self.service_id = change.id
         self._change = change
-        self._patience = patience
+        self._timeout = timeout
         self._nodes = nodes
         self._is_changed = is_changed
         self._must_complete = must_complete
@@ -173,7 +173,7 @@ class Convergence:
         self._up_since: dict[str, float] = {}
         self._seen_starting: set[str] = set()
         self._given_up_since: float | None = None
-        self._courses: dict[Key, _Course] = {}
+        self._courses: dict[Key, _SlotHistory] = {}
         self._has_rolled = False
         self._has_stopped_tasks = False
         self._cause = ""
@@ -208,7 +208,7 @@ class Convergence:
         self._tasks.clear()
         self._service = None
 
-    def look(self, now_seconds: float) -> Outlook:
+    def look(self, now_seconds: float) -> ConvergenceStatus:
         """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
         service = self._service
         assert service is not None
@@ -217,18 +217,18 @@ class Convergence:
         self._check_rollout(service)
         if schedule_of(service.spec.mode) is not None:
             # Commands do not wait for scheduled runs.
-            return Outlook(service, {}, 0, is_over=service.job_status.HasField("next_run"))
+            return ConvergenceStatus(service, {}, 0, is_over=service.job_status.HasField("next_run"))
         if service.HasField("job_status") and not service.job_status.HasField("last_execution"):
             # It lost its schedule before the first run, and nothing starts one.
-            return Outlook(service, {}, 0, is_over=True)
-        outlook = self._outlook(service, now_seconds)
-        outlook.is_over = self._is_over(outlook, now_seconds)
-        if 0 < outlook.left_seconds < LOOK_AGAIN_SECONDS:
-            outlook.look_again_seconds = outlook.left_seconds
-        if not outlook.is_over:
-            self._check_given_up(outlook, now_seconds)
-            self._check_progress(outlook, now_seconds)
-        return outlook
+            return ConvergenceStatus(service, {}, 0, is_over=True)
+        status = self._outlook(service, now_seconds)
+        status.is_over = self._is_over(status, now_seconds)
+        if 0 < status.left_seconds < REQUEUE_SECONDS:
+            status.requeue_after_seconds = status.left_seconds
+        if not status.is_over:
+            self._check_given_up(status, now_seconds)
+            self._check_progress(status, now_seconds)
+        return status
 
     def _check_rollout(self, service: pb.Service) -> None:
         status = service.update_status
@@ -263,7 +263,7 @@ class Convergence:
             return f"The update is paused: see `swarmlet service ps {self.name}`"
         return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
 
-    def _outlook(self, service: pb.Service, now: float) -> Outlook:
+    def _outlook(self, service: pb.Service, now: float) -> ConvergenceStatus:
         mode = service.spec.mode
         by_key = self._current_tasks(service)
         note, stopping = "", []
@@ -285,7 +285,7 @@ class Convergence:
             stopping = [task for task in self._tasks.values() if self._may_run(task)]
             self._has_stopped_tasks |= bool(stopping)
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
-        return Outlook(
+        return ConvergenceStatus(
             service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
         )
 
@@ -313,11 +313,11 @@ class Convergence:
             if is_as_wanted(task):
                 by_key.setdefault(key, []).append(task)
             elif key in by_key:
-                by_key[key] = [t for t in by_key[key] if is_wanted(t)]
+                by_key[key] = [t for t in by_key[key] if is_desired(t)]
         return {key: tasks for key, tasks in by_key.items() if tasks}
 
     def _slot(self, service: pb.Service, key: Key, tasks: Sequence[pb.Task], now: float) -> Slot:
-        course = self._courses.setdefault(key, _Course())
+        course = self._courses.setdefault(key, _SlotHistory())
         task = _counting(tasks)
         slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=_is_done(task))
         failed = [t for t in tasks if _has_failed(t) and t.id not in course.forgiven]
@@ -329,7 +329,7 @@ class Convergence:
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
         is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
-        slot.is_given_up = _is_given_up(task) and not any(map(is_wanted, tasks))
+        slot.is_given_up = _is_given_up(task) and not any(map(is_desired, tasks))
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
@@ -351,7 +351,7 @@ class Convergence:
 
     def _is_too_slow(self, task: pb.Task) -> bool:
         """Whether the user's patience also limits this task, although nothing is wrong with it."""
-        return self._patience.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
+        return self._timeout.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
 
     def _running_seconds(self, task: pb.Task, now: float) -> float:
         """How long the task has run, including the time before it was first seen."""
@@ -373,32 +373,32 @@ class Convergence:
         node = self._nodes().get(task.node_id, pb.Node())
         return node.description.hostname or short_id(task.node_id)
 
-    def _is_over(self, outlook: Outlook, now: float) -> bool:
-        service = outlook.service
-        if service.update_status.state in ROLLING or self._cause or outlook.stopping:
+    def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
+        service = status.service
+        if service.update_status.state in ROLLING or self._cause or status.stopping:
             return False
-        if not all(slot.is_settled for slot in outlook.slots.values()) or not outlook.all_up:
-            return self._is_tolerated(outlook)
+        if not all(slot.is_settled for slot in status.slots.values()) or not status.all_up:
+            return self._is_tolerated(status)
         if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
         # The cluster may be about to replace these tasks, or to add others.
         return now - (self._known_since or 0) >= SETTLING_SECONDS
 
-    def _is_tolerated(self, outlook: Outlook) -> bool:
+    def _is_tolerated(self, status: ConvergenceStatus) -> bool:
         """Whether no more tasks fail than the update's configuration tolerates."""
-        ratio = outlook.service.spec.update_config.max_failure_ratio
-        if not self._has_rolled or not ratio or not outlook.total or len(outlook.slots) < outlook.total:
+        ratio = status.service.spec.update_config.max_failure_ratio
+        if not self._has_rolled or not ratio or not status.total or len(status.slots) < status.total:
             return False
-        failing = sum(not slot.is_settled for slot in outlook.slots.values())
-        return failing / outlook.total <= ratio and all(
-            slot.is_settled or slot.trouble for slot in outlook.slots.values()
+        failing = sum(not slot.is_settled for slot in status.slots.values())
+        return failing / status.total <= ratio and all(
+            slot.is_settled or slot.trouble for slot in status.slots.values()
         )
 
-    def _check_given_up(self, outlook: Outlook, now: float) -> None:
+    def _check_given_up(self, status: ConvergenceStatus, now: float) -> None:
         """Raises NotConverged once a task has failed that will not be replaced."""
-        given_up = [slot for slot in outlook.slots.values() if slot.is_given_up]
-        is_at_work = is_job(outlook.service.spec.mode) and any(map(is_wanted, self._tasks.values()))
-        if not given_up or is_at_work or outlook.service.update_status.state in ROLLING:
+        given_up = [slot for slot in status.slots.values() if slot.is_given_up]
+        is_at_work = is_job(status.service.spec.mode) and any(map(is_desired, self._tasks.values()))
+        if not given_up or is_at_work or status.service.update_status.state in ROLLING:
             self._given_up_since = None
             return
         if self._given_up_since is None:
@@ -406,31 +406,31 @@ class Convergence:
         if now - self._given_up_since >= SETTLING_SECONDS:
             raise NotConverged(told(together((slot.name, slot.trouble) for slot in given_up)))
 
-    def _check_progress(self, outlook: Outlook, now: float) -> None:
+    def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
         """Records what is wrong. Raises NotConverged after too long without progress."""
         if late := [
-            t for t in outlook.stopping if now - self._progress_at >= _grace_of(t) + self._patience.seconds
+            t for t in status.stopping if now - self._progress_at >= _grace_of(t) + self._timeout.seconds
         ]:
             names = [self._name_of(task) for task in late]
-            raise GaveUp(self.name, {"it has not stopped": names}, self._patience, is_new=True)
-        pairs = [(slot.name, slot.trouble) for slot in outlook.slots.values() if slot.trouble]
-        outlook.troubles = together(pairs)
-        courses = [self._courses[key] for key in outlook.slots]
+            raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
+        pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
+        status.troubles = together(pairs)
+        courses = [self._courses[key] for key in status.slots]
         since = min((c.troubled_since for c in courses if c.troubled_since is not None), default=None)
-        if since is None and self._lacks_tasks(outlook):
+        if since is None and self._lacks_tasks(status):
             since = self._progress_at
-        if since is None or now - max(since, self._progress_at) < self._patience.seconds:
+        if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
             return
-        slow = [(s.name, s.trouble or state_of(s.task)) for s in outlook.slots.values() if not s.is_settled]
+        slow = [(s.name, s.trouble or state_of(s.task)) for s in status.slots.values() if not s.is_settled]
         reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
-        raise GaveUp(self.name, reasons, self._patience, is_new=not outlook.service.HasField("previous_spec"))
+        raise GaveUp(self.name, reasons, self._timeout, is_new=not status.service.HasField("previous_spec"))
 
-    def _lacks_tasks(self, outlook: Outlook) -> bool:
+    def _lacks_tasks(self, status: ConvergenceStatus) -> bool:
         """Whether the cluster has not created all tasks, for no known reason."""
-        if is_job(outlook.service.spec.mode) and outlook.slots:
+        if is_job(status.service.spec.mode) and status.slots:
             return False
         serving = {_key(task) for task in self._tasks.values() if is_running(task)}
-        return len(serving | outlook.slots.keys()) < outlook.total
+        return len(serving | status.slots.keys()) < status.total
 
 
 def _key(task: pb.Task) -> Key:
@@ -445,9 +445,9 @@ def _age(task: pb.Task) -> tuple[int, int, int, str]:
 def _counting(tasks: Sequence[pb.Task]) -> pb.Task:
     """The completed task of a job, else the wanted task that has come farthest, else the last one."""
     completed = [task for task in tasks if has_completed(task)]
-    wanted = [task for task in tasks if is_wanted(task)]
-    if completed or wanted:
-        return max(completed or wanted, key=lambda task: (task.status.state, _age(task)))
+    desired = [task for task in tasks if is_desired(task)]
+    if completed or desired:
+        return max(completed or desired, key=lambda task: (task.status.state, _age(task)))
     return max(tasks, key=_age)
 
 

@@ -21,17 +21,17 @@ from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.output.task_errors import state_of
 from swarmlet.cli.requests import warn
 from swarmlet.cli.wait.convergence import (
-    LOOK_AGAIN_SECONDS,
+    REQUEUE_SECONDS,
     Convergence,
+    ConvergenceStatus,
     GaveUp,
     Key,
     NotConverged,
-    Outlook,
     Slot,
     gave_up,
 )
-from swarmlet.cli.wait.published_ports import Publication
-from swarmlet.cli.wait.timeout import Patience, may_be_left
+from swarmlet.cli.wait.published_ports import PortWaiter
+from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left
 
 BARS_MAX = 20
 """Services with more tasks than this get only the overall line."""
@@ -49,7 +49,7 @@ _STEPS = {
 }
 _STATE_WIDTH = 9
 
-SLOW_LOOK_SECONDS = 0.02
+SLOW_POLL_SECONDS = 0.02
 """If one evaluation takes longer, as with thousands of tasks, events are evaluated together."""
 PUBLICATION_SECONDS = 0.1
 """The pause between checks whether the nodes have answered."""
@@ -101,14 +101,14 @@ class Changes:
 
 
 @dataclass
-class Awaited:
+class PendingService:
     """A service that a command waits for, with the outcome."""
 
     convergence: Convergence
     is_changed: bool
-    outlook: Outlook | None = None
+    outlook: ConvergenceStatus | None = None
     error: CliError | None = None
-    publication: Publication | None = None
+    publication: PortWaiter | None = None
     """None until the tasks have converged."""
     is_over: bool = False
 
@@ -122,15 +122,15 @@ class Awaited:
         return self.outlook is not None and (self.is_over or self.outlook.all_up)
 
 
-class Waiting:
+class ServiceWaiter:
     """The services that one command waits for. Used as a context manager.
 
     `see` is the command that shows their progress.
     """
 
-    def __init__(self, client: Client, patience: Patience | None, *, see: str) -> None:
+    def __init__(self, client: Client, timeout: WaitTimeout | None, *, see: str) -> None:
         self._client = client
-        self._patience = patience or Patience()
+        self._timeout = timeout or WaitTimeout()
         self._see = see
         self._nodes: Mapping[str, pb.Node] = {}
         self._nodes_at: float | None = None
@@ -138,28 +138,30 @@ class Waiting:
         self._unknown_since = 0.0
         self._heard_at = 0.0
         self._is_slow = False
-        self.services: dict[str, Awaited] = {}
+        self.services: dict[str, PendingService] = {}
         """By id."""
 
-    def __enter__(self) -> Waiting:
+    def __enter__(self) -> ServiceWaiter:
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._changes is not None:
             self._changes.close()
 
-    def add(self, change: pb.Service, *, is_changed: bool = True, must_complete: bool = False) -> Awaited:
+    def add(
+        self, change: pb.Service, *, is_changed: bool = True, must_complete: bool = False
+    ) -> PendingService:
         """`change` is the service as the cluster answered: its version and that of its spec count."""
         convergence = Convergence(
-            change, self._patience, self._list_nodes, is_changed=is_changed, must_complete=must_complete
+            change, self._timeout, self._list_nodes, is_changed=is_changed, must_complete=must_complete
         )
-        awaited = self.services[change.id] = Awaited(convergence, is_changed)
+        awaited = self.services[change.id] = PendingService(convergence, is_changed)
         if self._changes is not None:
             self._changes.close()
             self._changes = None
         return awaited
 
-    def until(self, is_enough: Callable[[], bool], draw: Callable[[Awaited], None]) -> None:
+    def until(self, is_enough: Callable[[], bool], draw: Callable[[PendingService], None]) -> None:
         """Follows the services until `is_enough`, and calls `draw` for each that has news.
 
         A service that will not converge gets its `error`, and the others are still followed. Raises
@@ -169,7 +171,7 @@ class Waiting:
         while not is_enough():
             try:
                 self._follow(pause)
-                pause = self._look(draw)
+                pause = self._poll(draw)
             except CliError as error:
                 text = f"{error}\nThe change continues in the cluster: see `swarmlet {self._see}`"
                 raise CliError(text) from None
@@ -180,7 +182,7 @@ class Waiting:
             left = [key for key, each in self.services.items() if not each.is_over]
             self._changes = Changes(self._client, left)
             self._heard_at = self._unknown_since = now
-        responses = self._changes.next(pause_seconds or LOOK_AGAIN_SECONDS, takes_all=self._is_slow)
+        responses = self._changes.next(pause_seconds or REQUEUE_SECONDS, takes_all=self._is_slow)
         if responses:
             self._heard_at = now
         elif now - self._heard_at > SILENCE_SECONDS:
@@ -194,9 +196,9 @@ class Waiting:
                 for each in following:
                     each.convergence.forget()
             for event in response.events:
-                self._tell(event)
+                self._report(event)
 
-    def _tell(self, event: pb.WatchEvent) -> None:
+    def _report(self, event: pb.WatchEvent) -> None:
         concerned = event.object.task.service_id or event.object.service.id
         awaited = self.services.get(concerned)
         if awaited is None or awaited.is_over:
@@ -206,10 +208,10 @@ class Waiting:
         except NotConverged as error:
             awaited.error = error
 
-    def _look(self, draw: Callable[[Awaited], None]) -> float:
+    def _poll(self, draw: Callable[[PendingService], None]) -> float:
         """Evaluates unfinished services; returns the seconds until a result may change without an event."""
         now = time.monotonic()
-        pause = LOOK_AGAIN_SECONDS
+        pause = REQUEUE_SECONDS
         for awaited in self.services.values():
             if awaited.is_over:
                 continue
@@ -219,26 +221,26 @@ class Waiting:
                 awaited.error = error
             awaited.is_over |= awaited.error is not None
             draw(awaited)
-        self._is_slow = time.monotonic() - now > SLOW_LOOK_SECONDS
+        self._is_slow = time.monotonic() - now > SLOW_POLL_SECONDS
         return pause
 
-    def _judge(self, awaited: Awaited, now: float) -> float:
+    def _judge(self, awaited: PendingService, now: float) -> float:
         """Updates the service's outlook; returns the seconds until the next update. Raises NotConverged."""
         if awaited.error is not None:
-            return LOOK_AGAIN_SECONDS
+            return REQUEUE_SECONDS
         if awaited.publication is None:
             if not awaited.convergence.is_known:
                 if now - self._unknown_since > self._client.timeout_seconds:
                     raise NotConverged(f"service {awaited.name} not found")
-                return LOOK_AGAIN_SECONDS
+                return REQUEUE_SECONDS
             is_first = awaited.outlook is None
-            awaited.outlook = outlook = awaited.convergence.look(now)
-            if not outlook.is_over:
-                return outlook.look_again_seconds
+            awaited.outlook = status = awaited.convergence.look(now)
+            if not status.is_over:
+                return status.requeue_after_seconds
             if is_first and not awaited.is_changed:
                 awaited.is_over = True
-                return LOOK_AGAIN_SECONDS
-            awaited.publication = Publication(self._client, outlook.service, outlook.running_seconds)
+                return REQUEUE_SECONDS
+            awaited.publication = PortWaiter(self._client, status.service, status.running_seconds)
         assert awaited.outlook is not None
         # Read once, since its thread may end at any time.
         awaited.is_over = awaited.outlook.is_over = awaited.publication.is_over
@@ -267,7 +269,7 @@ def wait_for_services(
     client: Client,
     changes: Sequence[pb.Service],
     *,
-    patience: Patience | None,
+    timeout: WaitTimeout | None,
     quiet: bool = False,
 ) -> None:
     """Returns when all have converged. `changes` are the services as the cluster answered.
@@ -280,7 +282,7 @@ def wait_for_services(
     see = "service ps " + " ".join(change.spec.name or change.id for change in changes)
     display = display_for(quiet=quiet)
     draw = drawing(display, is_alone=len(changes) == 1)
-    with may_be_left(see), Waiting(client, patience, see=see) as waiting:
+    with may_be_left(see), ServiceWaiter(client, timeout, see=see) as waiting:
         for change in changes:
             waiting.add(change)
         try:
@@ -290,14 +292,14 @@ def wait_for_services(
         waiting.conclude()
 
 
-def drawing(display: Display, *, is_alone: bool) -> Callable[[Awaited], None]:
+def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:
     """What to call with a service after each look at it."""
     if is_alone:
         one = OneService(display)
         return lambda awaited: one.draw(awaited.outlook) if awaited.outlook and not awaited.error else None
     drawn: set[str] = set()
 
-    def draw(awaited: Awaited) -> None:
+    def draw(awaited: PendingService) -> None:
         # Services that were not changed, and are well, are not shown.
         if awaited.outlook is None or (
             awaited.is_over and not awaited.is_changed and awaited.name not in drawn
@@ -319,83 +321,83 @@ class OneService:
         self._display = display
         self._has_verified = False
 
-    def draw(self, outlook: Outlook) -> None:
-        mode = outlook.service.spec.mode
+    def draw(self, status: ConvergenceStatus) -> None:
+        mode = status.service.spec.mode
         if schedule_of(mode) is not None:
-            if outlook.is_over:
-                self._display.show("next run", _next_run(outlook.service))
-        elif outlook.has_stopped_tasks and not outlook.total:
-            self._display.show("overall progress", _stopping(outlook))
-            if outlook.is_over:
+            if status.is_over:
+                self._display.show("next run", _next_run(status.service))
+        elif status.has_stopped_tasks and not status.total:
+            self._display.show("overall progress", _stopping(status))
+            if status.is_over:
                 self._display.show("verify", "Service converged")
-        elif not outlook.total:
-            if outlook.is_over:
-                self._display.show("", _nothing(outlook))
+        elif not status.total:
+            if status.is_over:
+                self._display.show("", _nothing(status))
         elif is_job(mode):
-            draw_job(outlook, self._display)
-            self._draw_tasks(outlook)
-            if outlook.is_over:
+            draw_job(status, self._display)
+            self._draw_tasks(status)
+            if status.is_over:
                 self._display.show("", "job complete")
         else:
-            is_rolling_back = outlook.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+            is_rolling_back = status.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
             prefix = "rolling back update: " if is_rolling_back else ""
-            self._display.show("overall progress", f"{prefix}{outlook.up} out of {outlook.total} tasks")
-            self._draw_tasks(outlook)
-            self._draw_verification(outlook)
+            self._display.show("overall progress", f"{prefix}{status.up} out of {status.total} tasks")
+            self._draw_tasks(status)
+            self._draw_verification(status)
 
-    def _draw_tasks(self, outlook: Outlook) -> None:
-        if outlook.total > BARS_MAX:
-            for reason, names in outlook.troubles.items():
+    def _draw_tasks(self, status: ConvergenceStatus) -> None:
+        if status.total > BARS_MAX:
+            for reason, names in status.troubles.items():
                 self._display.show(f"{len(names)} tasks" if len(names) > 1 else names[0], reason)
             return
-        labels = _labels(outlook)
-        for label in () if outlook.is_global else labels.values():
+        labels = _labels(status)
+        for label in () if status.is_global else labels.values():
             self._display.prepare(label)
-        for key, slot in outlook.slots.items():
+        for key, slot in status.slots.items():
             if key in labels:
                 draw_slot(labels[key], slot, self._display)
 
-    def _draw_verification(self, outlook: Outlook) -> None:
-        if outlook.unpublished:
-            self._display.show("ports", outlook.unpublished)
-        if outlook.is_over:
+    def _draw_verification(self, status: ConvergenceStatus) -> None:
+        if status.unpublished:
+            self._display.show("ports", status.unpublished)
+        if status.is_over:
             self._display.show("verify", "Service converged")
-        elif not outlook.all_up:
+        elif not status.all_up:
             if self._has_verified:
                 self._display.show("verify", "Detected task failure")
             self._has_verified = False
-        elif outlook.left_seconds:
+        elif status.left_seconds:
             self._has_verified = True
-            shown = max(1, round(outlook.left_seconds))
+            shown = max(1, round(status.left_seconds))
             self._display.show(
                 "verify", f"Waiting {shown} seconds to verify that tasks are stable...", is_countdown=True
             )
 
 
-def draw_service(display: Display, name: str, outlook: Outlook) -> None:
+def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None:
     """Draws the line of one of many services; those that are done make room for the others."""
-    if outlook.is_over:
-        display.settle(name, _last_word(outlook))
-    elif outlook.troubles:
-        display.show(name, "; ".join(outlook.troubles))
-    elif outlook.unpublished:
-        display.show(name, outlook.unpublished)
-    elif outlook.stopping:
-        display.show(name, _stopping(outlook))
-    elif outlook.total:
-        slow = next((slot for slot in outlook.slots.values() if slot.is_slow), None)
-        text = slot_text(slow) if slow is not None else f"{outlook.up}/{outlook.total} tasks"
-        display.show(name, text, share=outlook.up / outlook.total, is_slow=slow is not None)
+    if status.is_over:
+        display.settle(name, _last_word(status))
+    elif status.troubles:
+        display.show(name, "; ".join(status.troubles))
+    elif status.unpublished:
+        display.show(name, status.unpublished)
+    elif status.stopping:
+        display.show(name, _stopping(status))
+    elif status.total:
+        slow = next((slot for slot in status.slots.values() if slot.is_slow), None)
+        text = slot_text(slow) if slow is not None else f"{status.up}/{status.total} tasks"
+        display.show(name, text, share=status.up / status.total, is_slow=slow is not None)
 
 
-def draw_job(outlook: Outlook, display: Display) -> None:
+def draw_job(status: ConvergenceStatus, display: Display) -> None:
     """How much of a job's run is complete, in Docker's lines."""
-    done, total = sum(slot.is_done for slot in outlook.slots.values()), outlook.total
+    done, total = sum(slot.is_done for slot in status.slots.values()), status.total
     display.show("job progress", f"{done:>{len(str(total))}} out of {total} complete", share=done / total)
-    if outlook.is_global:
+    if status.is_global:
         return
-    most_at_once = outlook.service.spec.mode.replicated_job.max_concurrent
-    active = sum(not is_terminal(slot.task.status.state) for slot in outlook.slots.values())
+    most_at_once = status.service.spec.mode.replicated_job.max_concurrent
+    active = sum(not is_terminal(slot.task.status.state) for slot in status.slots.values())
     width = len(str(most_at_once))
     display.show("active tasks", f"{active:>{width}} out of {min(total - done, most_at_once):>{width}} tasks")
 
@@ -414,13 +416,13 @@ def slot_text(slot: Slot) -> str:
     return state if slot.is_slow else f"{state.partition(' ')[0]:<{_STATE_WIDTH}}"
 
 
-def _labels(outlook: Outlook) -> Mapping[Key, str]:
+def _labels(status: ConvergenceStatus) -> Mapping[Key, str]:
     """Such as "2/3" for a slot, even if its number exceeds the total; hostnames for a global service."""
-    if outlook.is_global:
-        return {key: slot.hostname for key, slot in outlook.slots.items()}
-    total = outlook.total
-    free = [n for n in range(1, total + 1) if (n, "") not in outlook.slots]
-    beyond = [key for key in outlook.slots if key[0] > total]
+    if status.is_global:
+        return {key: slot.hostname for key, slot in status.slots.items()}
+    total = status.total
+    free = [n for n in range(1, total + 1) if (n, "") not in status.slots]
+    beyond = [key for key in status.slots if key[0] > total]
     numbers = {(n, ""): n for n in range(1, total + 1) if n not in free}
     numbers |= dict(zip(beyond, free, strict=False))
     numbers |= {(n, ""): n for n in free[len(beyond) :]}
@@ -431,18 +433,18 @@ def _next_run(service: pb.Service) -> str:
     return f"{service.job_status.next_run.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _stopping(outlook: Outlook) -> str:
-    count = len(outlook.stopping)
+def _stopping(status: ConvergenceStatus) -> str:
+    count = len(status.stopping)
     return f"waiting for {count} task{'s' * (count > 1)} to stop" if count else "all tasks have stopped"
 
 
-def _nothing(outlook: Outlook) -> str:
-    return f"Nothing to wait for: {outlook.note}"
+def _nothing(status: ConvergenceStatus) -> str:
+    return f"Nothing to wait for: {status.note}"
 
 
-def _last_word(outlook: Outlook) -> str:
-    if schedule_of(outlook.service.spec.mode) is not None:
-        return f"next run {_next_run(outlook.service)}"
-    if not outlook.total:
-        return _stopping(outlook) if outlook.has_stopped_tasks else _nothing(outlook)
-    return "complete" if all(slot.is_done for slot in outlook.slots.values()) else "converged"
+def _last_word(status: ConvergenceStatus) -> str:
+    if schedule_of(status.service.spec.mode) is not None:
+        return f"next run {_next_run(status.service)}"
+    if not status.total:
+        return _stopping(status) if status.has_stopped_tasks else _nothing(status)
+    return "complete" if all(slot.is_done for slot in status.slots.values()) else "converged"

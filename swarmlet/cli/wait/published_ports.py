@@ -15,9 +15,9 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import hostnames
 
-PUBLISHED_SECONDS_MAX = 15.0
+PUBLISHED_TIMEOUT_SECONDS = 15.0
 """How long a node may take until a published port reaches the tasks."""
-LISTENING_SECONDS_MAX = 5.0
+LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
@@ -25,7 +25,7 @@ _OF_NODES = ("unpublished-port", "no-report")
 _OF_TASKS = "unserved-port"
 
 
-class Publication:
+class PortWaiter:
     """The answers of all nodes for one service, collected in a thread of its own.
 
     `running_seconds` is how long all tasks have been running: time in which they could start to listen.
@@ -37,40 +37,40 @@ class Publication:
         self.warnings: Sequence[str] = ()
         """Warnings that no task listens, which is not an error."""
         self.error: CliError | None = None
-        """The nodes that have not answered for PUBLISHED_SECONDS_MAX, with their reasons."""
+        """The nodes that have not answered for PUBLISHED_TIMEOUT_SECONDS, with their reasons."""
         self.is_over = not (service.endpoint.ports or service.spec.endpoint_spec.ports)
         if not self.is_over:
             args = (client, service.id, running_seconds)
-            threading.Thread(target=self._ask, args=args, daemon=True).start()
+            threading.Thread(target=self._send_request, args=args, daemon=True).start()
 
-    def _ask(self, client: Client, service_id: str, running_seconds: float) -> None:
+    def _send_request(self, client: Client, service_id: str, running_seconds: float) -> None:
         try:
-            self._ask_until_answered(client, service_id, running_seconds)
+            self._request_until_response(client, service_id, running_seconds)
         except CliError as error:
             self.error = error
         self.is_over = True
 
-    def _ask_until_answered(self, client: Client, service_id: str, running_seconds: float) -> None:
+    def _request_until_response(self, client: Client, service_id: str, running_seconds: float) -> None:
         began = time.monotonic()
         pause_seconds = AGAIN_SECONDS
         while True:
             service = client.get(pb.Service, service_id)
             if not (service.endpoint.ports or service.spec.endpoint_spec.ports):
                 return
-            faults, unserved = _ask(client, service)
+            faults, unserved = _send_request(client, service)
             waited = time.monotonic() - began
-            if not faults and (not unserved or running_seconds + waited >= LISTENING_SECONDS_MAX):
+            if not faults and (not unserved or running_seconds + waited >= LISTENING_TIMEOUT_SECONDS):
                 # Several nodes may report the same.
                 self.warnings = [f"Warning: {text}" for text in dict.fromkeys(unserved)]
                 return
-            if faults and waited >= PUBLISHED_SECONDS_MAX:
+            if faults and waited >= PUBLISHED_TIMEOUT_SECONDS:
                 raise CliError("\n".join(faults))
             self.missing = [*faults, *unserved][0]
             time.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, AGAIN_SECONDS_MAX)
 
 
-def _ask(client: Client, service: pb.Service) -> tuple[list[str], list[str]]:
+def _send_request(client: Client, service: pb.Service) -> tuple[list[str], list[str]]:
     """The faults of nodes, and those of the service's tasks."""
     if service.HasField("endpoint") and service.endpoint.spec != service.spec.endpoint_spec:
         return [f"service {service.spec.name} has not been given its published ports yet"], []

@@ -23,7 +23,7 @@ WAIT_TIMEOUT_HELP = (
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 
-class Patience(NamedTuple):
+class WaitTimeout(NamedTuple):
     """How long a service may make no progress."""
 
     seconds: float = WAIT_SECONDS_DEFAULT
@@ -34,10 +34,10 @@ class Patience(NamedTuple):
         return re.sub(r"(?<=[hm])0[ms]", "", format_duration(round(self.seconds * 1e9)))
 
 
-def parse_wait_timeout(text: str) -> Patience:
+def parse_wait_timeout(text: str) -> WaitTimeout:
     """Parses a duration, or a number of seconds as in `docker compose --wait-timeout`."""
     nanoseconds = parse_positive_duration(f"{text}s" if text.isdecimal() else text)
-    return Patience(nanoseconds / 1e9 if nanoseconds else math.inf, is_for_all=True)
+    return WaitTimeout(nanoseconds / 1e9 if nanoseconds else math.inf, is_for_all=True)
 
 
 def wait_timeout_flag(function: Decorated) -> Decorated:

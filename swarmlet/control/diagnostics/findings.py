@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import Facts, NetworkIP, few
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, few
 from swarmlet.control.diagnostics.port_findings import port_findings, without_consequences
 from swarmlet.control.diagnostics.reachability import CUT, path_findings
 
@@ -28,14 +28,17 @@ _PUT_RIGHT = "it was repaired; if it comes back, find out what else on that node
 
 
 def find_faults(
-    before: Facts, after: Facts, network_ids: Iterable[str], reports: Sequence[pb.NodeNetworkReport]
+    before: NetworkState,
+    after: NetworkState,
+    network_ids: Iterable[str],
+    reports: Sequence[pb.NodeNetworkReport],
 ) -> list[pb.NetworkFinding]:
     """Problems first, then by node and network; as much as people can read, whatever nodes report.
 
     Leaves out nodes that were removed meanwhile.
     """
     of_nodes = [of for of in reports if of.node_id in after.nodes]
-    wanted = frozenset(network_ids)
+    desired = frozenset(network_ids)
     found = list(path_findings(before, after, of_nodes))
     of_ports = port_findings(before.published, after.published, reports)
     found += without_consequences(of_ports) if any(f.kind in CUT for f in found) else of_ports
@@ -47,17 +50,17 @@ def find_faults(
         found += _clock(of)
         found += _kernel(after, of)
         if not of.report.without_overlays:
-            found += _unattached(before, after, wanted, of)
+            found += _unattached(before, after, desired, of)
         found += _names(before, after, of)
-        found += _without_encryption(after, wanted, of)
-        found += _overlaps(after, wanted, after.nodes[of.node_id])
+        found += _without_encryption(after, desired, of)
+        found += _overlaps(after, desired, after.nodes[of.node_id])
     found.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
     for finding in found[:FINDINGS_MAX]:
         finding.kind, finding.text = finding.kind[:KIND_LENGTH_MAX], finding.text[:TEXT_LENGTH_MAX]
     return found[:FINDINGS_MAX]
 
 
-def _without_report(facts: Facts, of: pb.NodeNetworkReport) -> pb.NetworkFinding:
+def _without_report(facts: NetworkState, of: pb.NodeNetworkReport) -> pb.NetworkFinding:
     node = facts.nodes[of.node_id]
     if node.status.state == pb.NODE_STATE_DOWN:
         return pb.NetworkFinding(
@@ -102,7 +105,7 @@ def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
 
 
 def _without_encryption(
-    facts: Facts, network_ids: frozenset[str], of: pb.NodeNetworkReport
+    facts: NetworkState, network_ids: frozenset[str], of: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
     reason = facts.nodes[of.node_id].description.engine.without_encryption
     encrypted = (n for n in facts.networks.values() if n.id in network_ids and networks.is_encrypted(n))
@@ -116,7 +119,7 @@ def _without_encryption(
         )
 
 
-def _overlaps(facts: Facts, network_ids: frozenset[str], node: pb.Node) -> Iterator[pb.NetworkFinding]:
+def _overlaps(facts: NetworkState, network_ids: frozenset[str], node: pb.Node) -> Iterator[pb.NetworkFinding]:
     of_host = sorted(each for each in networks.host_subnets([node]) if each.prefixlen > _WHOLE_POOL_PREFIX)
     for network in facts.networks.values():
         if network.id not in network_ids or networks.is_node_local(network):
@@ -152,11 +155,11 @@ def _clock(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
     )
 
 
-def _kernel(facts: Facts, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
-    said: dict[tuple[NetworkIP, str], list[str]] = defaultdict(list)
+def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    reported: dict[tuple[NetworkIP, str], list[str]] = defaultdict(list)
     for fault in of.report.faults:
-        said[NetworkIP(fault.network_id, fault.address), fault.kind].append(fault.text)
-    for (address, kind), texts in said.items():
+        reported[NetworkIP(fault.network_id, fault.address), fault.kind].append(fault.text)
+    for (address, kind), texts in reported.items():
         resident = facts.residents.get(address)
         where = f"in {resident.name if resident else address.ip}: " if address.ip else ""
         if kind == LOST_INTERFACE and (resident is None or not resident.is_running):
@@ -172,7 +175,7 @@ def _kernel(facts: Facts, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFindin
 
 
 def _unattached(
-    before: Facts, after: Facts, network_ids: frozenset[str], of: pb.NodeNetworkReport
+    before: NetworkState, after: NetworkState, network_ids: frozenset[str], of: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
     """Running tasks whose address on a network is not known to the node."""
     known = {NetworkIP(each.network_id, address) for each in of.report.networks for address in each.addresses}
@@ -200,7 +203,9 @@ def _unattached(
             )
 
 
-def _names(before: Facts, after: Facts, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+def _names(
+    before: NetworkState, after: NetworkState, of: pb.NodeNetworkReport
+) -> Iterator[pb.NetworkFinding]:
     unanswered: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for probe in of.report.names:
         address = NetworkIP(probe.network_id, probe.from_address)
@@ -242,7 +247,7 @@ def _names(before: Facts, after: Facts, of: pb.NodeNetworkReport) -> Iterator[pb
         )
 
 
-def _is_served(facts: Facts, probe: pb.NameProbe) -> bool:
+def _is_served(facts: NetworkState, probe: pb.NameProbe) -> bool:
     service = facts.services.get(probe.service_id)
     if service is None:
         return False

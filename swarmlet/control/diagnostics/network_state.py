@@ -26,7 +26,7 @@ class NetworkIP(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Resident:
+class AddressOwner:
     """The task, container or ingress of a node that has an address."""
 
     name: str
@@ -57,10 +57,10 @@ class Published:
 
 
 @dataclass(frozen=True)
-class Facts:
+class NetworkState:
     nodes: Mapping[str, pb.Node] = field(default_factory=dict)
     networks: Mapping[str, pb.Network] = field(default_factory=dict)
-    residents: Mapping[NetworkIP, Resident] = field(default_factory=dict)
+    residents: Mapping[NetworkIP, AddressOwner] = field(default_factory=dict)
     """Only those that have not ended."""
     services: Mapping[str, NamedService] = field(default_factory=dict)
     published: Mapping[str, Published] = field(default_factory=dict)
@@ -104,31 +104,33 @@ class Facts:
         return node.status.addr if node is not None else ""
 
 
-async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str = "") -> Facts:
+async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str = "") -> NetworkState:
     """The facts of these networks, and always of the ingress network, which connects all nodes.
 
     With the ports of one service, or without `service_id` of all if the ingress network is among these or
     does not exist.
     """
     ingress = [network.id for network in view.networks.find("ingress", True)]
-    wanted = list(dict.fromkeys((*network_ids, *ingress)))
-    found = [network for network in (view.networks.get(i) for i in wanted) if network is not None]
-    residents: dict[NetworkIP, Resident] = {}
+    desired = list(dict.fromkeys((*network_ids, *ingress)))
+    found = [network for network in (view.networks.get(i) for i in desired) if network is not None]
+    residents: dict[NetworkIP, AddressOwner] = {}
     services: dict[str, NamedService] = {}
     for node in view.nodes:
         for address in node.ingress.addresses:
             hostname = node.description.hostname or node.id
-            resident = Resident(f"the ingress of {hostname}", node.id)
+            resident = AddressOwner(f"the ingress of {hostname}", node.id)
             residents[NetworkIP(node.ingress.network.id, _plain(address))] = resident
-        for guest in node.description.guests:
-            names = frozenset(name.lower() for name in (guest.name, *guest.aliases))
-            name = f"container {guest.name or guest.container_id[:12]}"
-            for address in filter(None, (guest.address, guest.address6)):
-                residents[NetworkIP(guest.network_id, _plain(address))] = Resident(name, node.id, names=names)
+        for standalone in node.description.guests:
+            names = frozenset(name.lower() for name in (standalone.name, *standalone.aliases))
+            name = f"container {standalone.name or standalone.container_id[:12]}"
+            for address in filter(None, (standalone.address, standalone.address6)):
+                residents[NetworkIP(standalone.network_id, _plain(address))] = AddressOwner(
+                    name, node.id, names=names
+                )
     for network in found:
         async for task in in_turns(view.tasks.find("network", network.id)):
             is_running = taskstate.is_running(task)
-            resident = Resident(task.name, task.node_id, task.service_id, task.service_name, is_running)
+            resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)
             for attachment in task.networks_attachments:
                 for address in attachment.addresses:
                     residents[NetworkIP(attachment.network.id, _plain(address))] = resident
@@ -138,7 +140,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
     is_of_ports = service_id or not ingress or ingress[0] in network_ids
     published = read_published(view, service_id) if is_of_ports else {}
     nodes = {node.id: node for node in view.nodes}
-    return Facts(nodes, {n.id: n for n in found}, residents, services, published)
+    return NetworkState(nodes, {n.id: n for n in found}, residents, services, published)
 
 
 def read_published(view: Tables, service_id: str = "") -> Mapping[str, Published]:

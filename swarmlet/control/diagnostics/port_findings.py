@@ -25,21 +25,21 @@ def port_findings(
     before: Mapping[str, Published], after: Mapping[str, Published], reports: Sequence[pb.NodeNetworkReport]
 ) -> Iterator[pb.NetworkFinding]:
     """Ignores ports that changed meanwhile, and nodes whose version cannot test ports."""
-    told = [of for of in reports if of.report.asked_ports]
-    probes = {(of.node_id, p.service_id, *_key(p.port)): p for of in told for p in of.report.ports}
+    reported = [of for of in reports if of.report.asked_ports]
+    probes = {(of.node_id, p.service_id, *_key(p.port)): p for of in reported for p in of.report.ports}
     for service_id, published in after.items():
         for port in published.ports if before.get(service_id) == published else ():
-            found = {of.node_id: probes.get((of.node_id, service_id, *_key(port))) for of in told}
+            found = {of.node_id: probes.get((of.node_id, service_id, *_key(port))) for of in reported}
             current = [probe for probe in found.values() if probe is not None and probe.port == port]
             if any(probe.refused_by_tasks for probe in current):
                 # A datagram that is not refused was perhaps not answered either.
                 some = port.protocol == pb.PORT_PROTOCOL_TCP and any(probe.answered for probe in current)
                 yield _unserved(published, port, some=some)
-            for of in told:
+            for of in reported:
                 reason = _why_not(port, found[of.node_id])
                 if reason and not (found[of.node_id] is None and of.report.ports_left_out):
                     yield _unpublished(of.node_id, published, port, reason)
-    for of in told:
+    for of in reported:
         for probe in of.report.ports:
             service = after.get(probe.service_id)
             if service is not None and before.get(probe.service_id) == service:

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import Facts, NetworkIP, few
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, few
 
 
-class Carrier(NamedTuple):
+class UnderlayProtocol(NamedTuple):
     """The protocol that carries overlay packets between nodes."""
 
     kind: str
@@ -26,7 +26,9 @@ class Carrier(NamedTuple):
 
 CUT = frozenset({"esp-dropped", "tcp-dropped", "udp-dropped", "unreachable"})
 """The kinds of findings of a path that is cut."""
-_ENCRYPTED = Carrier("esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True))
+_ENCRYPTED = UnderlayProtocol(
+    "esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True)
+)
 
 MTU_MIN = 576
 """The packet size that every IPv4 path carries."""
@@ -49,41 +51,41 @@ _Pair = tuple[str, str]
 
 
 def path_findings(
-    before: Facts, after: Facts, reports: Sequence[pb.NodeNetworkReport]
+    before: NetworkState, after: NetworkState, reports: Sequence[pb.NodeNetworkReport]
 ) -> Iterator[pb.NetworkFinding]:
-    told = {of.node_id: of.report for of in reports if of.HasField("report")}
+    reported = {of.node_id: of.report for of in reports if of.HasField("report")}
     unreachable: set[_Pair] = set()
-    carriers: dict[Carrier, set[str]] = defaultdict(set)
+    carriers: dict[UnderlayProtocol, set[str]] = defaultdict(set)
     for network in after.networks.values():
-        carriers[_carrier(network)].add(network.id)
+        carriers[_underlay_protocol(network)].add(network.id)
     for carrier, carried in sorted(carriers.items(), key=lambda item: item[0].overhead_bytes):
-        paths = _paths(before, after, told, carried)
+        paths = _paths(before, after, reported, carried)
         between = {pair: path for pair, path in paths.items() if pair[0] != pair[1]}
         dead = {pair: path for pair, path in between.items() if path.is_dead}
         # Nodes without a report have a finding of their own: that they are not reached adds nothing.
-        certain = {pair: path for pair, path in dead.items() if set(pair) <= told.keys()}
+        certain = {pair: path for pair, path in dead.items() if set(pair) <= reported.keys()}
         dropped = {p for p, path in certain.items() if any(path.asked_directly) or not path.asked_directly}
         yield from _dropped(after, carrier, dropped, between)
         unreachable |= certain.keys() - dropped
         alive = {pair: path for pair, path in paths.items() if pair not in dead}
         yield from _silent(after, alive)
-        yield from _without_tcp(after, told, alive)
-        yield from _too_large(after, carrier, told, alive)
+        yield from _without_tcp(after, reported, alive)
+        yield from _too_large(after, carrier, reported, alive)
     yield from _unreachable(after, unreachable)
 
 
-def _carrier(network: pb.Network) -> Carrier:
+def _underlay_protocol(network: pb.Network) -> UnderlayProtocol:
     if networks.is_encrypted(network):
         return _ENCRYPTED
     port = networks.vxlan_port(network)
-    return Carrier("udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD)
+    return UnderlayProtocol("udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD)
 
 
 def _paths(
-    before: Facts, after: Facts, told: dict[str, pb.NetworkReport], network_ids: set[str]
+    before: NetworkState, after: NetworkState, reported: dict[str, pb.NetworkReport], network_ids: set[str]
 ) -> dict[_Pair, _Path]:
     paths: dict[_Pair, _Path] = defaultdict(_Path)
-    for node_id, report in told.items():
+    for node_id, report in reported.items():
         for probe in report.probes:
             if probe.network_id not in network_ids:
                 continue
@@ -97,7 +99,7 @@ def _paths(
     return paths
 
 
-def _stood(before: Facts, after: Facts, probe: pb.NetworkProbe) -> bool:
+def _stood(before: NetworkState, after: NetworkState, probe: pb.NetworkProbe) -> bool:
     """Whether both ends ran before and after the probes."""
     ends = (NetworkIP(probe.network_id, probe.from_address), NetworkIP(probe.network_id, probe.to_address))
     return all(
@@ -113,7 +115,7 @@ def _pair(one: str, other: str) -> _Pair:
 
 
 def _dropped(
-    facts: Facts, carrier: Carrier, pairs: set[_Pair], between: dict[_Pair, _Path]
+    facts: NetworkState, carrier: UnderlayProtocol, pairs: set[_Pair], between: dict[_Pair, _Path]
 ) -> Iterator[pb.NetworkFinding]:
     tried: dict[str, set[str]] = defaultdict(set)
     for one, other in (pair for pair, path in between.items() if path.probes):
@@ -141,7 +143,7 @@ def _dropped(
         yield _drop(carrier, one, f"between {_where(facts, one)} and {_where(facts, other)}")
 
 
-def _drop(carrier: Carrier, node_id: str, where: str) -> pb.NetworkFinding:
+def _drop(carrier: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFinding:
     return pb.NetworkFinding(
         kind=carrier.kind,
         node_id=node_id,
@@ -150,7 +152,7 @@ def _drop(carrier: Carrier, node_id: str, where: str) -> pb.NetworkFinding:
     )
 
 
-def _unreachable(facts: Facts, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFinding]:
+def _unreachable(facts: NetworkState, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFinding]:
     for one, other in sorted(pairs):
         yield pb.NetworkFinding(
             kind="unreachable",
@@ -161,14 +163,16 @@ def _unreachable(facts: Facts, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFin
         )
 
 
-def _silent(facts: Facts, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
+def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
     """Containers that do not answer while others of their nodes do."""
-    asked: dict[NetworkIP, list[tuple[str, pb.NetworkProbe]]] = defaultdict(list)
+    requested: dict[NetworkIP, list[tuple[str, pb.NetworkProbe]]] = defaultdict(list)
     for path in paths.values():
         for node_id, probe in path.probes:
-            asked[NetworkIP(probe.network_id, probe.to_address)].append((node_id, probe))
-    mute = {address for address, probes in asked.items() if not any(probe.answered for _, probe in probes)}
-    for address, probes in asked.items():
+            requested[NetworkIP(probe.network_id, probe.to_address)].append((node_id, probe))
+    mute = {
+        address for address, probes in requested.items() if not any(probe.answered for _, probe in probes)
+    }
+    for address, probes in requested.items():
         failed = [
             (node_id, probe)
             for node_id, probe in probes
@@ -200,7 +204,7 @@ def _silent(facts: Facts, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFindi
 
 
 def _without_tcp(
-    facts: Facts, told: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
+    facts: NetworkState, reported: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
 ) -> Iterator[pb.NetworkFinding]:
     """Paths between nodes that carry echo requests, but no TCP at all."""
     tried = {
@@ -221,7 +225,7 @@ def _without_tcp(
     working = {node for pair, answered in results.items() if any(answered) for node in pair}
     concerned = {node for pair in cut for node in pair}
     suspects = sorted(concerned - working or concerned, key=facts.hostname)
-    interface = told.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
+    interface = reported.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
     between = few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
     yield pb.NetworkFinding(
         kind="tcp-dropped",
@@ -234,7 +238,10 @@ def _without_tcp(
 
 
 def _too_large(
-    facts: Facts, carrier: Carrier, told: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
+    facts: NetworkState,
+    carrier: UnderlayProtocol,
+    reported: dict[str, pb.NetworkReport],
+    paths: dict[_Pair, _Path],
 ) -> Iterator[pb.NetworkFinding]:
     blamed: dict[str, list[tuple[_Pair, pb.NetworkProbe]]] = defaultdict(list)
     for pair, path in paths.items():
@@ -242,7 +249,7 @@ def _too_large(
         if cut:
             # Only some probes have searched for the largest size that passes.
             best = max(cut, key=lambda probe: probe.bytes_answered)
-            blamed[_narrower(told, pair)].append((pair, best))
+            blamed[_narrower(reported, pair)].append((pair, best))
     for node_id, cases in sorted(blamed.items()):
         known = [case for case in cases if case[1].bytes_answered >= MTU_MIN]
         pair, probe = min(known or cases, key=lambda case: case[1].bytes_answered)
@@ -250,7 +257,7 @@ def _too_large(
         if node_id:
             others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
             where = f"between {_where(facts, node_id)} and {few([_where(facts, other) for other in others])}"
-            mtu = told[node_id].underlay_mtu
+            mtu = reported[node_id].underlay_mtu
             advice = f"its interface has MTU {mtu}, but needs {needed}"
         else:
             where = " and ".join(
@@ -268,13 +275,15 @@ def _too_large(
         )
 
 
-def _narrower(told: dict[str, pb.NetworkReport], pair: _Pair) -> str:
+def _narrower(reported: dict[str, pb.NetworkReport], pair: _Pair) -> str:
     """The node whose own interface has the smaller MTU; "" if they are equal."""
-    known = {node: told[node].underlay_mtu for node in pair if node in told and told[node].underlay_mtu}
+    known = {
+        node: reported[node].underlay_mtu for node in pair if node in reported and reported[node].underlay_mtu
+    }
     if len(set(known.values())) < 2:
         return ""
     return min(known, key=lambda node: known[node])
 
 
-def _where(facts: Facts, node_id: str) -> str:
+def _where(facts: NetworkState, node_id: str) -> str:
     return f"{facts.hostname(node_id)} ({facts.address(node_id)})"

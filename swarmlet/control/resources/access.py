@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.store.store import Transaction
@@ -22,7 +22,7 @@ DIGEST_BYTES: Final = 32
 _NAME = re.compile(r"[\w.@+-]{1,64}")
 
 
-class AccessTokens(Part):
+class AccessTokens(ControlBase):
     async def create_access_token(self, request: pb.CreateAccessTokenRequest) -> pb.CreateAccessTokenResponse:
         """Raises InvalidArgument, or AlreadyExists when the name is taken."""
         token = pb.AccessToken()

@@ -12,7 +12,7 @@ from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.resources.volumes import require_claims
 from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
@@ -20,7 +20,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
 
-class Clusters(Part):
+class Clusters(ControlBase):
     async def get_cluster(self, request: pb.GetClusterRequest) -> pb.GetClusterResponse:
         return pb.GetClusterResponse(cluster=self._shown(the_cluster(self.store.view)))
 
@@ -133,18 +133,18 @@ def _follow_ca_config(cluster: pb.Cluster, *, now: datetime, token_rng: random.R
 
 
 def _rotate_to(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> None:
-    present = cluster.root_ca
-    if root.certificate_pem == present.certificate_pem:
-        if present.HasField("rotation"):
+    current = cluster.root_ca
+    if root.certificate_pem == current.certificate_pem:
+        if current.HasField("rotation"):
             rotation.take_back(cluster)
-    elif root.certificate_pem != present.rotation.certificate_pem:
-        _check_is_told_apart(root, present)
+    elif root.certificate_pem != current.rotation.certificate_pem:
+        _check_is_told_apart(root, current)
         _begin(cluster, root, token_rng)
 
 
-def _check_is_told_apart(root: RootCA, present: pb.RootCA) -> None:
+def _check_is_told_apart(root: RootCA, current: pb.RootCA) -> None:
     """Refuses a root that looks like another one: verifiers may then try only the wrong one, and fail."""
-    for other in (present.certificate_pem, present.rotation.certificate_pem):
+    for other in (current.certificate_pem, current.rotation.certificate_pem):
         if other and is_confusable(root.certificate_pem, other):
             raise InvalidArgument(
                 "the CA certificate has the name and the subject key identifier of the root that it is to "

@@ -11,7 +11,7 @@ from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgume
 from swarmlet.api.features import NETWORK_PLUGINS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.validation.network_spec import (
     POOL_OVERLAPS,
@@ -28,20 +28,20 @@ NETWORKS_PER_SERVICE_MAX = 64
 _TYPES = {"builtin": True, "custom": False}
 
 
-class Networks(Part):
+class Networks(ControlBase):
     async def list_networks(self, request: pb.ListNetworksRequest) -> pb.ListNetworksResponse:
-        wanted = filters.read_filters(request.filters, _FILTERS)
-        types = filters.read_words(wanted, "type", _TYPES)
-        names, drivers, scopes = (wanted.get(key, ()) for key in ("name", "driver", "scope"))
+        desired = filters.read_filters(request.filters, _FILTERS)
+        types = filters.read_words(desired, "type", _TYPES)
+        names, drivers, scopes = (desired.get(key, ()) for key in ("name", "driver", "scope"))
         found = [
             network
             for network in self.store.view.networks
-            if filters.has_prefix(network.id, wanted.get("id", ()))
+            if filters.has_prefix(network.id, desired.get("id", ()))
             and (not names or any(name in network.spec.name for name in names))
             and (not drivers or networks.driver_of(network.spec) in drivers)
             and (not scopes or network.spec.scope in scopes)
             and (not types or networks.is_predefined(network) in types)
-            and filters.has_labels(network.spec.labels, wanted.get("label", ()))
+            and filters.has_labels(network.spec.labels, desired.get("label", ()))
         ]
         response = pb.ListNetworksResponse()
         await self._add_all(response.networks, found)
@@ -118,9 +118,9 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     """Raises AlreadyExists or InvalidArgument for a network that cannot be added to the others."""
     if view.networks.by_name(network.spec.name) is not None:
         raise AlreadyExists(f"network with name {network.spec.name} already exists")
-    present = view.ingress_network() if network.spec.ingress else None
-    if present is not None:
-        raise AlreadyExists(f"ingress network ({present.id}) is already present")
+    current = view.ingress_network() if network.spec.ingress else None
+    if current is not None:
+        raise AlreadyExists(f"ingress network ({current.id}) is already present")
     check_overlay_options(network.spec)
     _check_plugins(view, network.spec)
     _check_pools(view, network)
@@ -129,12 +129,12 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
 def _check_pools(view: Tables, network: pb.Network) -> None:
     """Raises InvalidArgument for a subnet or a VXLAN id that another network has."""
     vni = network.spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION, "")
-    asked = networks.subnets_of(network)
-    if not vni and not asked:
+    requested = networks.subnets_of(network)
+    if not vni and not requested:
         return
     for other in view.networks:
         taken = networks.subnets_of(other)
-        if any(networks.overlap(one, another) for one in asked for another in taken):
+        if any(networks.overlap(one, another) for one in requested for another in taken):
             raise InvalidArgument(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
         options = (other.spec.driver_configuration.options, other.driver_state.options)
         if vni and any(vni == held.get(networks.VXLAN_IDS_OPTION) for held in options):
@@ -175,8 +175,9 @@ def _check_unused(view: Tables, network: pb.Network) -> None:
     for task in view.tasks.find("network", network.id):
         raise FailedPrecondition(f"network {name} is in use by task {task.name}")
     for node in view.nodes.find("guest_network", network.id):
-        guest = next(g for g in node.description.guests if g.network_id == network.id)
+        standalone = next(g for g in node.description.guests if g.network_id == network.id)
         raise FailedPrecondition(
-            f"network {name} is in use by container {guest.name or guest.container_id or guest.endpoint_id} "
+            f"network {name} is in use by container "
+            f"{standalone.name or standalone.container_id or standalone.endpoint_id} "
             f"on node {node.description.hostname}"
         )

@@ -6,7 +6,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.control import filters
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.volumes import left_behind_warnings
 from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority, meaning_of_a_loss
@@ -16,22 +16,22 @@ from swarmlet.store.transaction import Transaction
 _FILTERS = frozenset({"id", "name", "label", "node.label", "role", "membership"})
 
 
-class Nodes(Part):
+class Nodes(ControlBase):
     def _find_node(self, view: Tables, reference: str) -> pb.Node:
         """Raises NotFound or InvalidArgument."""
-        return find_node(view, reference, own_id=self.agreement.node_id)
+        return find_node(view, reference, own_id=self.consensus.node_id)
 
     async def list_nodes(self, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
-        wanted = filters.read_filters(request.filters, _FILTERS)
-        roles = filters.read_words(wanted, "role", by_word(pb.NodeRole))
-        memberships = filters.read_words(wanted, "membership", filters.MEMBERSHIPS)
+        desired = filters.read_filters(request.filters, _FILTERS)
+        roles = filters.read_words(desired, "role", by_word(pb.NodeRole))
+        memberships = filters.read_words(desired, "membership", filters.MEMBERSHIPS)
         nodes = [
             node
             for node in self.store.view.nodes
-            if filters.has_prefix(node.id, wanted.get("id", ()))
-            and filters.has_prefix(node.description.hostname, wanted.get("name", ()))
-            and filters.has_labels(node.description.engine.labels, wanted.get("label", ()))
-            and filters.has_labels(node.spec.labels, wanted.get("node.label", ()))
+            if filters.has_prefix(node.id, desired.get("id", ()))
+            and filters.has_prefix(node.description.hostname, desired.get("name", ()))
+            and filters.has_labels(node.description.engine.labels, desired.get("label", ()))
+            and filters.has_labels(node.spec.labels, desired.get("node.label", ()))
             and (not roles or node.spec.role in roles)
             and (not memberships or True in memberships)
         ]
@@ -50,11 +50,11 @@ class Nodes(Part):
             raise InvalidArgument(f"invalid Availability: {request.spec.availability}")
         warning = ""
         left_behind: list[str] = []
-        asked_for = pb.Node(id=request.node_id)
+        requested_for = pb.Node(id=request.node_id)
 
         def update(transaction: Transaction) -> None:
-            nonlocal asked_for, warning
-            asked_for = current = self._find_node(transaction.view, request.node_id)
+            nonlocal requested_for, warning
+            requested_for = current = self._find_node(transaction.view, request.node_id)
             if not transaction.view.nodes.is_spec_of(current, request.version):
                 raise Conflict("update out of sequence")
             was_manager = current.spec.role == pb.NODE_ROLE_MANAGER
@@ -70,10 +70,10 @@ class Nodes(Part):
 
         index = await self._commit(request.operation_id, update)
         try:
-            node = self._find_node(self.store.view, asked_for.id)
+            node = self._find_node(self.store.view, requested_for.id)
         except NotFound:
             # It was removed after the update, or before this call was repeated: the update was done.
-            node = asked_for
+            node = requested_for
         warnings = [warning, *left_behind] if warning else left_behind
         return pb.UpdateNodeResponse(node=self._shown(node), index=index, warnings=warnings)
 
@@ -82,7 +82,7 @@ class Nodes(Part):
 
         def remove(transaction: Transaction) -> None:
             node = self._find_node(transaction.view, request.node_id)
-            if any(member.node_id == node.id for member in self.agreement.members):
+            if any(member.node_id == node.id for member in self.consensus.members):
                 raise FailedPrecondition(
                     f"node {node.id} is a cluster manager and is a member of the raft cluster. "
                     "It must be demoted to worker before removal"
@@ -98,15 +98,15 @@ class Nodes(Part):
     def _check_demotion(self, view: Tables, node: pb.Node, *, is_forced: bool) -> str:
         """The warning, if any. Raises FailedPrecondition if the managers would lose their majority."""
         managers = {n.id for n in view.nodes if n.spec.role == pb.NODE_ROLE_MANAGER}
-        members = {member.node_id for member in self.agreement.members}
+        members = {member.node_id for member in self.consensus.members}
         # Without members that are demoted already, since they lose their votes, and promoted nodes that have
         # not joined, since they may never do.
         staying = frozenset(members & managers) - {node.id}
         if len(managers) == 1 or (node.id in members and not staying):
             raise FailedPrecondition("attempting to demote the last manager of the swarm")
-        if node.id not in members or keeps_majority(staying, self.agreement.reachable()):
+        if node.id not in members or keeps_majority(staying, self.consensus.reachable()):
             return meaning_of_a_loss(len(staying)) if node.id in members else ""
-        missing = sorted(map(view.hostname, staying - self.agreement.reachable()))
+        missing = sorted(map(view.hostname, staying - self.consensus.reachable()))
         state = (
             f"of the {len(staying)} other managers only {len(staying) - len(missing)} can be reached"
             f" (not {', '.join(missing)})"

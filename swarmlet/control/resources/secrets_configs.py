@@ -17,7 +17,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, Inv
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
-from swarmlet.control.base import Part, in_turns
+from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.services import store_changed, with_spec
 from swarmlet.control.validation.secret_config_spec import (
@@ -37,7 +37,7 @@ P = TypeVar("P", pb.Config, pb.Secret)
 _FILTERS = frozenset({"id", "name", "label"})
 
 
-class Payloads(Part):
+class Payloads(ControlBase):
     async def list_configs(self, request: pb.ListConfigsRequest) -> pb.ListConfigsResponse:
         response = pb.ListConfigsResponse()
         await self._add_wanted(self.store.view.configs, request.filters, response.configs)
@@ -51,14 +51,14 @@ class Payloads(Part):
     async def _add_wanted(
         self, table: Table[P], conditions: Iterable[pb.Filter], shown: RepeatedCompositeFieldContainer[P]
     ) -> None:
-        wanted = filters.read_filters(conditions, _FILTERS)
+        desired = filters.read_filters(conditions, _FILTERS)
         found = [
             value
             for value in table
             if not value.replaced_by
-            and filters.has_prefix(value.id, wanted.get("id", ()))
-            and filters.has_prefix(value.spec.name, wanted.get("name", ()))
-            and filters.has_labels(value.spec.labels, wanted.get("label", ()))
+            and filters.has_prefix(value.id, desired.get("id", ()))
+            and filters.has_prefix(value.spec.name, desired.get("name", ()))
+            and filters.has_labels(value.spec.labels, desired.get("label", ()))
         ]
         async for value in in_turns(found):
             # One at a time: all data together may be more than the memory holds.
@@ -198,15 +198,15 @@ def _change(
                 ) from None
 
 
-def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, asked: pb.ConfigSpec | pb.SecretSpec) -> None:
-    if asked.name not in ("", spec.name):
+def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.SecretSpec) -> None:
+    if requested.name not in ("", spec.name):
         raise InvalidArgument(f"{spec.name} cannot be renamed: create another one")
     spec.labels.clear()
-    spec.labels.update(asked.labels)
-    spec.data = asked.data or spec.data
-    if asked.HasField("templating") and asked.templating != spec.templating:
-        validate_templating(asked.templating)
-        spec.templating.CopyFrom(asked.templating)
+    spec.labels.update(requested.labels)
+    spec.data = requested.data or spec.data
+    if requested.HasField("templating") and requested.templating != spec.templating:
+        validate_templating(requested.templating)
+        spec.templating.CopyFrom(requested.templating)
     if not spec.templating.name:
         spec.ClearField("templating")
 

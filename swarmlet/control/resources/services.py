@@ -12,7 +12,7 @@ from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, N
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.control import filters
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import resolve_networks
@@ -36,18 +36,18 @@ _NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
 _ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 
-class Services(Part):
+class Services(ControlBase):
     async def list_services(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
         view = self.store.view
-        wanted = filters.read_filters(request.filters, _FILTERS)
-        modes = filters.read_words(wanted, "mode", filters.MODES)
-        runtimes = wanted.get("runtime", ())
+        desired = filters.read_filters(request.filters, _FILTERS)
+        modes = filters.read_words(desired, "mode", filters.MODES)
+        runtimes = desired.get("runtime", ())
         services = [
             service
             for service in view.services
-            if filters.has_prefix(service.id, wanted.get("id", ()))
-            and filters.has_prefix(service.spec.name, wanted.get("name", ()))
-            and filters.has_labels(service.spec.labels, wanted.get("label", ()))
+            if filters.has_prefix(service.id, desired.get("id", ()))
+            and filters.has_prefix(service.spec.name, desired.get("name", ()))
+            and filters.has_labels(service.spec.labels, desired.get("label", ()))
             and (not modes or service.spec.mode.WhichOneof("mode") in modes)
             and (not runtimes or (service.spec.task_template.runtime or "container") in runtimes)
         ]
@@ -65,21 +65,21 @@ class Services(Part):
     async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
         operation_id = self._operation_id(request.operation_id)
         service_id = id_from("service", operation_id)
-        asked = deepcopy(request.spec)
-        fill_defaults(asked)
-        if not asked.name:
+        requested = deepcopy(request.spec)
+        fill_defaults(requested)
+        if not requested.name:
             view = self.store.view
-            asked.name = invent_name(self.rng, lambda name: view.services.by_name(name) is not None)
-        validate_service_spec(asked)
-        check_settings(asked)
+            requested.name = invent_name(self.rng, lambda name: view.services.by_name(name) is not None)
+        validate_service_spec(requested)
+        check_settings(requested)
 
         def create(transaction: Transaction) -> None:
             if transaction.get(pb.Service, service_id) is not None:
                 return
-            service = pb.Service(id=service_id, spec=asked)
+            service = pb.Service(id=service_id, spec=requested)
             service.spec_version.index = 1
-            if is_job(asked.mode):
-                service.job_status.CopyFrom(_first_status(asked, self.now()))
+            if is_job(requested.mode):
+                service.job_status.CopyFrom(_first_status(requested, self.now()))
             resolve_networks(transaction.view, service.spec)
             check_ports(transaction.view, service.spec, service_id=service_id)
             _check_references(transaction.view, service.spec)
@@ -88,19 +88,19 @@ class Services(Part):
             transaction.create(service)
 
         index = await self._commit(operation_id, create)
-        warnings = self._warnings(asked, None)
+        warnings = self._warnings(requested, None)
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
         if request.rollback not in ("", "none", ROLLBACK_PREVIOUS):
             raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
         is_rollback = request.rollback == ROLLBACK_PREVIOUS
-        asked_for = pb.Service(id=request.service_id)
+        requested_for = pb.Service(id=request.service_id)
 
         def update(transaction: Transaction) -> None:
-            nonlocal asked_for
+            nonlocal requested_for
             view = transaction.view
-            asked_for = current = find_named(view.services, request.service_id)
+            requested_for = current = find_named(view.services, request.service_id)
             # What the leader itself changes in a service does not conflict with users' updates.
             if not view.services.is_spec_of(current, request.version):
                 raise Conflict("update out of sequence")
@@ -123,13 +123,13 @@ class Services(Part):
 
         index = await self._commit(request.operation_id, update)
         try:
-            service = find_named(self.store.view.services, asked_for.id)
+            service = find_named(self.store.view.services, requested_for.id)
         except NotFound:
             # It was removed after the update, or before this call was repeated: the update was done.
-            service = asked_for
-        warnings = self._warnings(service.spec, asked_for.spec)
+            service = requested_for
+        warnings = self._warnings(service.spec, requested_for.spec)
         if not is_rollback:
-            before, after = (each.spec.task_template.container_spec for each in (asked_for, service))
+            before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
@@ -173,13 +173,13 @@ class Services(Part):
         return changed
 
 
-def updated_spec(view: Tables, current: pb.Service, asked: pb.ServiceSpec) -> pb.ServiceSpec:
+def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -> pb.ServiceSpec:
     """The valid spec that an update asks for, completed by what the user never sees or may leave out.
 
     Raises InvalidArgument, and FailedPrecondition for what an update may not change.
     """
-    spec = deepcopy(asked)
-    spec.name = asked.name or current.spec.name
+    spec = deepcopy(requested)
+    spec.name = requested.name or current.spec.name
     if spec.mode.WhichOneof("mode") is None:
         spec.mode.CopyFrom(current.spec.mode)
     fill_defaults(spec)
@@ -326,5 +326,5 @@ def service_status(view: Tables, service: pb.Service) -> pb.ServiceStatus:
         case "replicated_job":
             status.desired_tasks = mode.replicated_job.max_concurrent
         case _:
-            status.desired_tasks = len({slot_key(t) for t in tasks if taskstate.is_wanted_up(t)} - completed)
+            status.desired_tasks = len({slot_key(t) for t in tasks if taskstate.is_desired_up(t)} - completed)
     return status

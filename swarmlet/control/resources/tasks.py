@@ -6,14 +6,14 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control import filters
-from swarmlet.control.base import Part
+from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named, find_node, find_task
 from swarmlet.store.tables import Tables
 
 _FILTERS = frozenset({"id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"})
 
 
-class Tasks(Part):
+class Tasks(ControlBase):
     async def list_tasks(self, request: pb.ListTasksRequest) -> pb.ListTasksResponse:
         view = self.store.view
         wanted = filters.read_filters(request.filters, _FILTERS)
@@ -37,11 +37,11 @@ class Tasks(Part):
         found = find_task(self.store.view, request.reference)
         return pb.GetTaskResponse(task=self._shown(found))
 
-    def _candidates(self, view: Tables, wanted: filters.Wanted) -> list[pb.Task]:
+    def _candidates(self, view: Tables, desired: filters.Wanted) -> list[pb.Task]:
         """The tasks of the services and nodes asked for, found by index."""
-        own_id = self.agreement.node_id
-        services = {find_named(view.services, reference).id: None for reference in wanted.get("service", ())}
-        nodes = {find_node(view, reference, own_id=own_id).id: None for reference in wanted.get("node", ())}
+        own_id = self.consensus.node_id
+        services = {find_named(view.services, reference).id: None for reference in desired.get("service", ())}
+        nodes = {find_node(view, reference, own_id=own_id).id: None for reference in desired.get("node", ())}
         if services:
             found = [t for service_id in services for t in view.tasks.find("service", service_id)]
             return [t for t in found if not nodes or t.node_id in nodes]

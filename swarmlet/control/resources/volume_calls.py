@@ -7,9 +7,9 @@ from contextlib import aclosing
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
-from swarmlet.api.taskstate import is_occupying, is_wanted
+from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import VolumeKey
-from swarmlet.control.agents import ANSWER_SECONDS_MAX, AgentCaller
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of
 from swarmlet.store.store import Store, Transaction
@@ -28,10 +28,10 @@ async def call_node(
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
     """Raises FailedPrecondition, which names the node."""
     try:
-        answers = agents.call(node_id, pb.AgentCall(volume=call), inputs, seconds=ANSWER_SECONDS_MAX)
-        async with aclosing(answers):
-            async for answer in answers:
-                yield answer.volume
+        responses = agents.call(node_id, pb.AgentCall(volume=call), inputs, seconds=RESPONSE_TIMEOUT_SECONDS)
+        async with aclosing(responses):
+            async for response in responses:
+                yield response.volume
     except SwarmletError as error:
         raise FailedPrecondition(f"node {view.hostname(node_id)}: {error}") from error
 
@@ -57,9 +57,9 @@ async def export_volume(
     node_id = node_with(view, request.name, request.node, own_id=own_id, uses_claim=True)
     async with aclosing(
         call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
-    ) as answers:
-        async for answer in answers:
-            yield answer
+    ) as responses:
+        async for response in responses:
+            yield response
 
 
 async def import_volume(
@@ -82,15 +82,15 @@ async def import_volume(
     call = pb.VolumeCall(
         name=key.name, receive=pb.VolumeReceipt(allows_outside_links=first.allows_outside_links)
     )
-    async with aclosing(call_node(view, agents, node.id, call, inputs())) as answers:
-        async for answer in answers:
+    async with aclosing(call_node(view, agents, node.id, call, inputs())) as responses:
+        async for response in responses:
             claim = claim_of(view, key)
-            if answer.is_done and claim is not None and claim.spec.node_id != node.id:
-                answer.warning = (
+            if response.is_done and claim is not None and claim.spec.node_id != node.id:
+                response.warning = (
                     f"services still use the volume on {claim.spec.hostname}; to use this one: "
                     f'"swarmlet volume claim --force {key.name} {view.hostname(node.id)}"'
                 )
-            yield answer
+            yield response
 
 
 async def remove_volume(
@@ -105,7 +105,7 @@ async def remove_volume(
     users = [task for task in view.tasks.find("local_volume", name) if task.node_id == node_id]
     for claim in claims:
         users += [] if claim.spec.released else users_of(view, VolumeKey(name, claim.spec.replica))
-    if busy := sorted({task.service_name for task in users if is_occupying(task) or is_wanted(task)}):
+    if busy := sorted({task.service_name for task in users if is_occupying(task) or is_desired(task)}):
         raise FailedPrecondition(f"volume {name} is in use by service {', '.join(busy)}")
     node = view.nodes.get(node_id)
     if node is not None and (not claims or name in node.description.volumes.names):

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.taskstate import is_occupying, is_wanted
+from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_node
@@ -50,7 +50,7 @@ async def move_volume(
                 changed.move.CopyFrom(move)
 
         await store.update(begin, operation_id=request.operation_id)
-    users = [task for task in users_of(view, key) if is_wanted(task)]
+    users = [task for task in users_of(view, key) if is_desired(task)]
     others = {other.name for task in users for other in claimed_keys(view, task) if _stays(view, other, key)}
     yield pb.MoveVolumeResponse(
         claim_id=key.claim_id,
@@ -96,7 +96,7 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
     users = {task.id for task in users_of(view, key)}
     for task in view.tasks.find("local_volume", key.name):
         service = view.services.get(task.service_id)
-        if service is None or not (is_occupying(task) or is_wanted(task)):
+        if service is None or not (is_occupying(task) or is_desired(task)):
             continue
         if reason := _objection(service, task, source, target, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
@@ -115,12 +115,12 @@ def _objection(
     is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
     # An update that has only just been stored has no status yet.
     if service.update_status.state in _UPDATING or (
-        is_outdated and is_wanted(task) and not service.update_status.state
+        is_outdated and is_desired(task) and not service.update_status.state
     ):
         return "is being updated; wait until that is done"
     if task.HasField("job_iteration") and is_occupying(task):
         return "is a job that uses it now; wait until that is done"
-    if task.node_id not in ("", source.id) and is_wanted(task):
+    if task.node_id not in ("", source.id) and is_desired(task):
         return "uses another node's copy; restart that service first"
     if not node_matches(service.spec.task_template.placement.constraints, target):
         return "has constraints that the target does not meet; let them allow both nodes first"

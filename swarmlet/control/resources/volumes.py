@@ -8,10 +8,10 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.taskstate import is_occupying, is_wanted
+from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import NAME, SHARED, VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.control import filters
-from swarmlet.control.base import Part, in_turns
+from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_node
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -29,14 +29,16 @@ _FILTERS = frozenset({"name", "node"})
 _NAMES_MAX = 20
 
 
-class Volumes(Part):
+class Volumes(ControlBase):
     async def list_volumes(self, request: pb.ListVolumesRequest) -> pb.ListVolumesResponse:
         view = self.store.view
-        wanted = filters.read_filters(request.filters, _FILTERS)
-        nodes = {find_node(view, each, own_id=self.agreement.node_id).id for each in wanted.get("node", ())}
+        desired = filters.read_filters(request.filters, _FILTERS)
+        nodes = {find_node(view, each, own_id=self.consensus.node_id).id for each in desired.get("node", ())}
         names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
         response = pb.ListVolumesResponse()
-        async for name in in_turns(sorted(n for n in names if filters.has_prefix(n, wanted.get("name", ())))):
+        async for name in in_turns(
+            sorted(n for n in names if filters.has_prefix(n, desired.get("name", ())))
+        ):
             response.volumes.extend(v for v in copies_of(view, name) if not nodes or v.node_id in nodes)
         return response
 
@@ -48,7 +50,7 @@ class Volumes(Part):
             view = transaction.view
             require_claims(view)
             check_not_moving(view, key.name)
-            node = find_node(view, request.node, own_id=self.agreement.node_id)
+            node = find_node(view, request.node, own_id=self.consensus.node_id)
             _check_claim(view, key, node, is_forced=request.force)
             elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
             warnings[:] = [
@@ -102,7 +104,7 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         # A task without a node waits for the claimed one.
         places = [task.node_id] if task.node_id else claims
         for user in filter(None, map(copies.get, places)):
-            if (is_occupying(task) or is_wanted(task)) and task.service_name not in user.services:
+            if (is_occupying(task) or is_desired(task)) and task.service_name not in user.services:
                 user.services.append(task.service_name)
     return sorted(copies.values(), key=lambda copy: (copy.hostname, copy.node_id))
 
@@ -155,7 +157,7 @@ def unpinned_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
 def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> list[str]:
     """Names the volumes on a node that is drained or removed, and what becomes of their tasks."""
     claimed = {c.spec.name for c in view.volume_claims.find("node", node.id) if not c.spec.released}
-    tasks = [task for task in view.tasks.find("node", node.id) if task.slot and is_wanted(task)]
+    tasks = [task for task in view.tasks.find("node", node.id) if task.slot and is_desired(task)]
     used = {name for task in tasks for name in volume_names(task)} - claimed
     others = set(node.description.volumes.names) - claimed - used
     wait = (

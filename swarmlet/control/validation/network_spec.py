@@ -56,20 +56,20 @@ def make_canonical(spec: pb.NetworkSpec) -> None:
             config.auxiliary_addresses[name] = str(ipaddress.ip_address(text))
 
 
-def differences(asked: pb.NetworkSpec, present: pb.NetworkSpec) -> list[str]:
+def differences(requested: pb.NetworkSpec, current: pb.NetworkSpec) -> list[str]:
     """The names of the fields in which an existing network differs from the requested one.
 
     The network's own name is not compared.
     """
-    wanted = pb.NetworkSpec()
-    wanted.CopyFrom(asked)
-    fill_network_defaults(wanted)
+    desired = pb.NetworkSpec()
+    desired.CopyFrom(requested)
+    fill_network_defaults(desired)
     try:
-        make_canonical(wanted)
+        make_canonical(desired)
     except ValueError:
         pass  # an invalid address, which the network does not have
     names = {field.name for field in pb.NetworkSpec.DESCRIPTOR.fields} - {"name"}
-    return sorted(name for name in names if getattr(wanted, name) != getattr(present, name))
+    return sorted(name for name in names if getattr(desired, name) != getattr(current, name))
 
 
 def validate_network_spec(spec: pb.NetworkSpec) -> None:
@@ -127,11 +127,11 @@ def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
             f"invalid value {mtu} of option {networks.MTU_OPTION}: use at least {least + overhead}; "
             f"{family} requires an MTU of at least {least}, and the overlay takes {overhead} bytes"
         )
-    asked = spec.driver_configuration.options.get(networks.ENCRYPTED_OPTION, "")
-    if driver == networks.OVERLAY and asked.strip().lower() in NO_ENCRYPTION:
+    requested = spec.driver_configuration.options.get(networks.ENCRYPTED_OPTION, "")
+    if driver == networks.OVERLAY and requested.strip().lower() in NO_ENCRYPTION:
         # Docker's overlays are encrypted whatever the value is.
         raise InvalidArgument(
-            f'invalid value "{asked}" of option encrypted: want none ("--opt encrypted") or true, '
+            f'invalid value "{requested}" of option encrypted: want none ("--opt encrypted") or true, '
             "or leave the option out for a network that is not encrypted"
         )
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.privileges import PRIVILEGES, asked_privileges, refusal
+from swarmlet.api.privileges import PRIVILEGES, refusal, requested_privileges
 from swarmlet.store.tables import Tables
 
 
 def check_allowed(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for a service that requests privileges which the cluster does not allow."""
-    check_privileges(view, asked_privileges(spec.task_template.container_spec.privileges))
+    check_privileges(view, requested_privileges(spec.task_template.container_spec.privileges))
 
 
-def check_privileges(view: Tables, asked: list[str]) -> None:
+def check_privileges(view: Tables, requested: list[str]) -> None:
     """Takes names from PRIVILEGES. Raises FailedPrecondition unless the cluster allows all of them."""
-    if reason := refusal(view.cluster(), asked):
+    if reason := refusal(view.cluster(), requested):
         raise FailedPrecondition(reason)
 
 

@@ -28,11 +28,11 @@ def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) 
             raise InvalidArgument(reason)
     generic = spec.task_template.resources.reservations.generic_resources
     if current is None or generic != current.task_template.resources.reservations.generic_resources:
-        for asked in (resource.discrete for resource in generic):
+        for requested in (resource.discrete for resource in generic):
             # A negative reservation would add to what a node has.
-            if asked.value < 0:
+            if requested.value < 0:
                 raise InvalidArgument(
-                    f"invalid generic-resource value {asked.kind}={asked.value}: Must be at least 0"
+                    f"invalid generic-resource value {requested.kind}={requested.value}: Must be at least 0"
                 )
 
 

@@ -170,8 +170,8 @@ def _validate_templates(spec: pb.ServiceSpec) -> None:
 
 def _validate_resources(resources: pb.Resources) -> None:
     if resources.nano_cpus and resources.nano_cpus < NANO_CPUS_MIN:
-        asked, least = resources.nano_cpus / 1e9, NANO_CPUS_MIN / 1e9
-        raise InvalidArgument(f"invalid cpu value {asked:g}: Must be at least {least:g}")
+        requested, least = resources.nano_cpus / 1e9, NANO_CPUS_MIN / 1e9
+        raise InvalidArgument(f"invalid cpu value {requested:g}: Must be at least {least:g}")
     if resources.memory_bytes and resources.memory_bytes < MEMORY_BYTES_MIN:
         raise InvalidArgument(f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB")
     if resources.pids < 0:

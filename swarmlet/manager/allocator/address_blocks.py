@@ -1,9 +1,9 @@
-"""Shares: the addresses of an attachable network that a node may assign itself, to guests.
+"""Shares: the addresses of an attachable network that a node may assign itself, to standalone containers.
 
-Called by the allocator. A guest is a container that does not belong to a task; its engine gives it an address
-at once, even if no manager can be reached, so each node needs a range of its own. Nodes get one each, as long
-as tasks and services keep at least half of the network. A node keeps its share until the node or the network
-is removed.
+Called by the allocator. A standalone container is a container that does not belong to a task; its engine
+gives it an address at once, even if no manager can be reached, so each node needs a range of its own. Nodes
+get one each, as long as tasks and services keep at least half of the network. A node keeps its share until
+the node or the network is removed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PARTS_OF_ROOM = 8
 
 def lacking(view: Tables, network: pb.Network) -> list[str]:
     """The nodes that should have a share of the network, and do not."""
-    if not networks.takes_guests(network) or not networks.is_allocated(network):
+    if not networks.takes_standalone_containers(network) or not networks.is_allocated(network):
         return []
     if not _room(network, addresses.shared(view, network.id)):
         return []
@@ -48,16 +48,16 @@ def allot(tx: Transaction, node_ids: Iterable[str], network_id: str) -> None:
     shared = addresses.shared(tx.view, network_id) + len(addresses.shared_by(tx, network_id))
     for node_id in node_ids:
         node = tx.get(pb.Node, node_id)
-        if node is None or any(share.network_id == network_id for share in node.shares):
+        if node is None or any(block.network_id == network_id for block in node.shares):
             continue
         ip_range = _free_range(network, shared, _held_in(tx.view, network, given))
         if ip_range is None:
             return
         with tx.edit(node) as changed:
-            share = changed.shares.add(network_id=network_id, ip_range=ip_range)
-            share.prefix_length = _pool(network).subnet.prefixlen
-        given.update(networks.addresses_of(share))
-        shared += len(networks.addresses_of(share))
+            block = changed.shares.add(network_id=network_id, ip_range=ip_range)
+            block.prefix_length = _pool(network).subnet.prefixlen
+        given.update(networks.addresses_of(block))
+        shared += len(networks.addresses_of(block))
         # So that a transaction that takes an address of the network at the same time is made again.
         tx.update(network)
 
@@ -70,11 +70,11 @@ def take_back(tx: Transaction, node_id: str, network_id: str) -> None:
         return
     with tx.edit(node) as changed:
         del changed.shares[:]
-        changed.shares.extend(share for share in node.shares if share.network_id != network_id)
+        changed.shares.extend(block for block in node.shares if block.network_id != network_id)
 
 
 def _pool(network: pb.Network) -> Pool:
-    """Of the first IPv4 subnet: guests have an IPv4 address."""
+    """Of the first IPv4 subnet: standalone containers have an IPv4 address."""
     pools = (pool_of(config) for config in network.ipam_options.configs)
     return next(pool for pool in pools if pool.subnet.version == 4)
 
@@ -89,11 +89,11 @@ def _held_in(view: Tables, network: pb.Network, given: Iterable[str]) -> Callabl
 
 
 def _free_range(network: pb.Network, shared: int, is_taken: Callable[[str], bool]) -> str | None:
-    room = _room(network, shared)
-    if not room:
+    capacity = _room(network, shared)
+    if not capacity:
         return None
-    wanted = max(1, room // PARTS_OF_ROOM)
-    for size in (size for size in addresses.SHARE_SIZES if size <= wanted):
+    desired = max(1, capacity // PARTS_OF_ROOM)
+    for size in (size for size in addresses.BLOCK_SIZES if size <= desired):
         found = _pool(network).free_block(size, is_taken, given=shared)
         if found is not None:
             return str(found)

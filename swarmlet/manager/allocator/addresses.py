@@ -16,8 +16,8 @@ from swarmlet.manager.allocator.pools import Pool, pool_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
-SHARE_SIZES = (16, 8, 4, 2, 1)
-"""How many addresses of a network a node may have for its guests; see `NodeShare`."""
+BLOCK_SIZES = (16, 8, 4, 2, 1)
+"""How many addresses of a network a node may have for its standalone containers; see `NodeShare`."""
 BOTH = (4, 6)
 
 
@@ -28,7 +28,7 @@ def exhausted(network: pb.Network, family: int) -> AllocationError:
     )
 
 
-def check_room(view: Tables, network: pb.Network, families: Collection[int] = BOTH) -> None:
+def check_capacity(view: Tables, network: pb.Network, families: Collection[int] = BOTH) -> None:
     """Raises AllocationError when the network has no address left for one more."""
     _check_capacity(network, families, _held(view, network.id))
 
@@ -54,7 +54,7 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
         raise AllocationError(f"network {network_id} no longer exists")
     capacities = _capacities(network)
     held = _held(tx.view, network_id)
-    given = shared_by(tx, network_id) if networks.takes_guests(network) else frozenset()
+    given = shared_by(tx, network_id) if networks.takes_standalone_containers(network) else frozenset()
     if min(pool.capacity for _, pool in _pools(network)) - held <= len(tx.changes):
         # Only with so few left could the search come round to an address that this transaction has
         # assigned itself.
@@ -96,7 +96,7 @@ def is_held(view: Tables, network_id: str, address: str) -> bool:
 
 def shared(view: Tables, network_id: str) -> int:
     """How many addresses of the network are nodes' shares."""
-    return sum(size * view.nodes.count("share", (network_id, size)) for size in SHARE_SIZES)
+    return sum(size * view.nodes.count("share", (network_id, size)) for size in BLOCK_SIZES)
 
 
 def _pools(network: pb.Network) -> Iterator[tuple[int, Pool]]:
@@ -126,9 +126,9 @@ def shared_by(tx: Transaction, network_id: str) -> frozenset[str]:
     for node in (change.object.node for change in tx.changes if change.object.node.shares):
         old = tx.view.nodes.get(node.id)
         known = old.shares if old is not None else ()
-        for share in node.shares:
-            if share.network_id == network_id and share not in known:
-                found.update(networks.addresses_of(share))
+        for block in node.shares:
+            if block.network_id == network_id and block not in known:
+                found.update(networks.addresses_of(block))
     return frozenset(found)
 
 

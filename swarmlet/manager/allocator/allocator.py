@@ -19,8 +19,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.allocator import AllocationError, addresses
-from swarmlet.manager.allocator import address_blocks as shares
+from swarmlet.manager.allocator import AllocationError, address_blocks, addresses
 from swarmlet.manager.allocator.ports import assigned_ports, has_ports
 from swarmlet.manager.allocator.requirements import (
     check_networks,
@@ -36,7 +35,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 
 NODES_PER_EDIT_MAX = 100
-LOOK_AT_NODE_AGAIN = timedelta(seconds=5)
+REQUEUE_NODE = timedelta(seconds=5)
 """After which a node is planned again, since it may not have got an address on the ingress network."""
 
 _PREDEFINED = ("predefined", "")
@@ -62,8 +61,8 @@ class Allocator:
                 if change.new is None:
                     if node.HasField("ingress"):
                         yield "room", node.ingress.network.id
-                    for share in node.shares:
-                        yield "room", share.network_id
+                    for block in node.shares:
+                        yield "room", block.network_id
                 elif _came_to_networks(change.old, node):
                     yield "node", node.id
             case pb.Cluster():
@@ -75,7 +74,7 @@ class Allocator:
         for network in view.networks:
             if not networks.is_allocated(network):
                 yield "network", network.id
-            elif networks.takes_guests(network):
+            elif networks.takes_standalone_containers(network):
                 yield "shares", network.id
         for service in view.services:
             yield "service", service.id
@@ -94,9 +93,9 @@ class Allocator:
                 return _plan_network(view, network_id)
             case ("node", str(node_id)):
                 edits = list(_plan_node(view, node_id))
-                return Plan(edits, look_again=now + LOOK_AT_NODE_AGAIN if edits else None)
+                return Plan(edits, requeue=now + REQUEUE_NODE if edits else None)
             case ("shares", str(network_id)):
-                return Plan(_plan_shares(view, network_id))
+                return Plan(_plan_address_blocks(view, network_id))
             case ("users", str(network_id)):
                 return Plan(others=list(_users(view, network_id)))
             case ("room", str(network_id)):
@@ -124,10 +123,10 @@ def _freed_by_service(change: Change) -> Iterator[Key]:
     old, new = change.old, change.new
     if not isinstance(old, pb.Service):
         return
-    present = new.endpoint if isinstance(new, pb.Service) else pb.Endpoint()
-    if old.endpoint.ports != present.ports:
+    current = new.endpoint if isinstance(new, pb.Service) else pb.Endpoint()
+    if old.endpoint.ports != current.ports:
         yield _PORTS
-    kept = {vip.network_id for vip in present.virtual_ips}
+    kept = {vip.network_id for vip in current.virtual_ips}
     for vip in old.endpoint.virtual_ips:
         if vip.network_id not in kept:
             yield "room", vip.network_id
@@ -136,7 +135,7 @@ def _freed_by_service(change: Change) -> Iterator[Key]:
 def _keys_of_network(change: Change, network: pb.Network) -> Iterator[Key]:
     if change.new is None:
         yield _SUBNETS
-        if networks.takes_guests(network):
+        if networks.takes_standalone_containers(network):
             yield "shares", network.id
         if network.spec.ingress:
             yield "users", network.id
@@ -222,18 +221,19 @@ def _waiting_for(view: Tables, network_id: str) -> Iterator[Key]:
     yield "shares", network_id
 
 
-def _plan_shares(view: Tables, network_id: str) -> list[Edit]:
+def _plan_address_blocks(view: Tables, network_id: str) -> list[Edit]:
     """Gives the nodes that have none their share of a network, or takes back those of one that is gone."""
     network = view.networks.get(network_id)
     if network is None:
         return [
-            shares.take_back(node.id, network_id) for node in view.nodes.find("share_network", network_id)
+            address_blocks.take_back(node.id, network_id)
+            for node in view.nodes.find("share_network", network_id)
         ]
-    lacking = shares.lacking(view, network)
-    if not lacking or not shares.is_to_be_had(view, network):
+    lacking = address_blocks.lacking(view, network)
+    if not lacking or not address_blocks.is_to_be_had(view, network):
         return []
     starts = range(0, len(lacking), NODES_PER_EDIT_MAX)
-    return [shares.allot(lacking[start : start + NODES_PER_EDIT_MAX], network_id) for start in starts]
+    return [address_blocks.allot(lacking[start : start + NODES_PER_EDIT_MAX], network_id) for start in starts]
 
 
 def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
@@ -244,11 +244,11 @@ def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
     if ingress is not None and networks.is_allocated(ingress) and _lacks(node, ingress.id):
         yield _attach_node(node_id, ingress.id)
     if networks.is_attached(node):
-        held = {share.network_id for share in node.shares}
+        held = {block.network_id for block in node.shares}
         for network in view.networks:
-            may_share = networks.takes_guests(network) and networks.is_allocated(network)
-            if may_share and network.id not in held and shares.is_to_be_had(view, network):
-                yield shares.allot([node_id], network.id)
+            may_share = networks.takes_standalone_containers(network) and networks.is_allocated(network)
+            if may_share and network.id not in held and address_blocks.is_to_be_had(view, network):
+                yield address_blocks.allot([node_id], network.id)
 
 
 def _plan_predefined(view: Tables) -> list[Edit]:
@@ -292,8 +292,8 @@ def _allocate_service(tx: Transaction, service_id: str) -> None:
     if service is None or is_allocated(tx.view, service):
         return
     # With the ports that this transaction has just given to other services.
-    present = (tx.get(pb.Service, other.id) for other in tx.view.services if other.id != service_id)
-    others = [other for other in present if other is not None]
+    current = (tx.get(pb.Service, other.id) for other in tx.view.services if other.id != service_id)
+    others = [other for other in current if other is not None]
     # If that has become impossible, the service is planned again, and its tasks say why.
     with suppress(AllocationError), tx.edit(service) as changed:
         changed.endpoint.Clear()
@@ -332,9 +332,9 @@ def _allocate_network(tx: Transaction, network_id: str) -> None:
     if network is None or networks.is_allocated(network):
         return
     # With what this transaction has just given to other networks.
-    present = (tx.get(pb.Network, other.id) for other in tx.view.networks if other.id != network_id)
+    current = (tx.get(pb.Network, other.id) for other in tx.view.networks if other.id != network_id)
     try:
-        others = [other for other in present if other is not None]
+        others = [other for other in current if other is not None]
         tx.update(allocated_network(network, others, tx.view.cluster(), tx.view.nodes))
     except AllocationError:
         # The network is planned again, because another one was allocated meanwhile.

@@ -29,20 +29,20 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
     """The ports that the service's spec asks for, all with a number. Raises AllocationError."""
     ports = []
     taken = {port: other for other in others for port in _ingress_ports(other.endpoint.ports)}
-    asked_for = [port for each in (service, *others) for port in each.spec.endpoint_spec.ports]
+    requested_for = [port for each in (service, *others) for port in each.spec.endpoint_spec.ports]
     # What another service asks for by number is left to it, even before it has it.
-    avoided = {*_ingress_ports(asked_for), *taken}
+    avoided = {*_ingress_ports(requested_for), *taken}
     # Host-mode ports: if one was an ingress port too, the routing mesh would take its connections.
-    of_hosts = {(port.protocol, port.published_port) for port in asked_for}
-    for asked in service.spec.endpoint_spec.ports:
+    of_hosts = {(port.protocol, port.published_port) for port in requested_for}
+    for requested in service.spec.endpoint_spec.ports:
         port = pb.PortConfig()
-        port.CopyFrom(asked)
+        port.CopyFrom(requested)
         ports.append(port)
-        if asked.publish_mode != pb.PUBLISH_MODE_INGRESS:
+        if requested.publish_mode != pb.PUBLISH_MODE_INGRESS:
             continue
-        if not asked.published_port:
-            port.published_port = _keep(asked, service.endpoint.ports, avoided) or _lowest_free(
-                asked, avoided | of_hosts
+        if not requested.published_port:
+            port.published_port = _keep(requested, service.endpoint.ports, avoided) or _lowest_free(
+                requested, avoided | of_hosts
             )
             avoided.add((port.protocol, port.published_port))
         holder = taken.get((port.protocol, port.published_port))
@@ -58,13 +58,13 @@ def _ingress_ports(ports: Iterable[pb.PortConfig]) -> Iterator[_Port]:
     return ((p.protocol, p.published_port) for p in routed_ports(ports))
 
 
-def _keep(asked: pb.PortConfig, held: Iterable[pb.PortConfig], avoided: set[_Port]) -> int:
+def _keep(requested: pb.PortConfig, held: Iterable[pb.PortConfig], avoided: set[_Port]) -> int:
     """The port that the service already had for the same target, so that it stays; 0: none."""
     for port in routed_ports(held):
         is_same = (port.name, port.protocol, port.target_port) == (
-            asked.name,
-            asked.protocol,
-            asked.target_port,
+            requested.name,
+            requested.protocol,
+            requested.target_port,
         )
         is_free = (port.protocol, port.published_port) not in avoided
         if is_same and is_free and port.published_port in DYNAMIC_PORTS:
@@ -72,11 +72,11 @@ def _keep(asked: pb.PortConfig, held: Iterable[pb.PortConfig], avoided: set[_Por
     return 0
 
 
-def _lowest_free(asked: pb.PortConfig, avoided: set[_Port]) -> int:
+def _lowest_free(requested: pb.PortConfig, avoided: set[_Port]) -> int:
     for number in DYNAMIC_PORTS:
-        if (asked.protocol, number) not in avoided:
+        if (requested.protocol, number) not in avoided:
             return number
     raise AllocationError(
-        f"no free published port for target port {asked.target_port}: {DYNAMIC_PORTS[0]} to "
+        f"no free published port for target port {requested.target_port}: {DYNAMIC_PORTS[0]} to "
         f"{DYNAMIC_PORTS[-1]} are all in use; choose a published port yourself or remove a service"
     )

@@ -26,10 +26,10 @@ def is_allocated(view: Tables, service: pb.Service) -> bool:
     if not has_ports(service):
         return False
     try:
-        wanted = {(network.id, family) for network, family in _virtual_places(view, service)}
+        desired = {(network.id, family) for network, family in _virtual_places(view, service)}
     except AllocationError:
         return False
-    return wanted == _virtual_ips(service).keys()
+    return desired == _virtual_ips(service).keys()
 
 
 def check_virtual_ips(view: Tables, service: pb.Service) -> None:
@@ -37,7 +37,7 @@ def check_virtual_ips(view: Tables, service: pb.Service) -> None:
     held = _virtual_ips(service)
     for network, family in _virtual_places(view, service):
         if (network.id, family) not in held:
-            addresses.check_room(view, network, [family])
+            addresses.check_capacity(view, network, [family])
 
 
 def take_virtual_ips(tx: Transaction, service: pb.Service) -> list[pb.VirtualIP]:
@@ -71,8 +71,8 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
     """
     attachments = []
     # All are checked first, so that no address is taken if another one cannot be had.
-    for network, asked in check_networks(tx.view, task):
-        attachment = pb.NetworkAttachment(network=network, aliases=asked.aliases)
+    for network, requested in check_networks(tx.view, task):
+        attachment = pb.NetworkAttachment(network=network, aliases=requested.aliases)
         attachment.network.ClearField("next_places")
         if not networks.is_node_local(network):
             attachment.addresses.extend(addresses.take(tx, network.id))
@@ -96,7 +96,7 @@ def check_networks(view: Tables, task: pb.Task) -> list[tuple[pb.Network, pb.Net
     found = _networks_of(view, task.spec.networks, task.endpoint.spec)
     for network, _ in found:
         if not networks.is_node_local(network):
-            addresses.check_room(view, network)
+            addresses.check_capacity(view, network)
     return found
 
 

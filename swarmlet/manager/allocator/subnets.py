@@ -23,7 +23,7 @@ VNI_FIRST = 4096
 """Docker's; lower ones are often used by other equipment."""
 VNI_LAST = (1 << 24) - 1
 INGRESS_PREFIX = 16
-INGRESS_SHARE_BITS = 4
+INGRESS_BLOCK_BITS = 4
 """The ingress network takes at most 1/16 of its pool."""
 ULA_SUBNET_PREFIX = 64
 NO_IPV4_SUBNET = (
@@ -44,17 +44,17 @@ def allocated_network(
     changed.CopyFrom(network)
     changed.driver_state.name = networks.driver_of(network.spec)
     changed.driver_state.options.update(network.spec.driver_configuration.options)
-    asked = network.spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION)
-    changed.driver_state.options[networks.VXLAN_IDS_OPTION] = asked or str(_free_vni(others))
+    requested = network.spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION)
+    changed.driver_state.options[networks.VXLAN_IDS_OPTION] = requested or str(_free_vni(others))
     if cluster.data_path_port not in (0, networks.VXLAN_PORT):
         changed.driver_state.options[networks.VXLAN_PORT_OPTION] = str(cluster.data_path_port)
     changed.ipam_options.driver.name = networks.DEFAULT_IPAM
     used = [subnet for other in others for subnet in networks.subnets_of(other)]
     given = [config for config in network.spec.ipam_options.configs if config.subnet]
-    asked_for = [ipaddress.ip_network(config.subnet) for config in given]
-    _check_subnets(asked_for, filter(networks.is_allocated, others))
-    families = {subnet.version for subnet in asked_for}
-    used.extend(asked_for)
+    requested_for = [ipaddress.ip_network(config.subnet) for config in given]
+    _check_subnets(requested_for, filter(networks.is_allocated, others))
+    families = {subnet.version for subnet in requested_for}
+    used.extend(requested_for)
     if 4 not in families:
         _add(changed, _free_ipv4(network, used, cluster, networks.host_subnets(nodes)), used)
     for config in given:
@@ -67,9 +67,9 @@ def allocated_network(
     return changed
 
 
-def _check_subnets(asked_for: Iterable[IPNetwork], others: Iterable[pb.Network]) -> None:
+def _check_subnets(requested_for: Iterable[IPNetwork], others: Iterable[pb.Network]) -> None:
     """Control refuses a subnet that is taken, but not one that another network is just being given."""
-    for subnet, other in itertools.product(asked_for, others):
+    for subnet, other in itertools.product(requested_for, others):
         if any(networks.overlap(subnet, taken) for taken in networks.subnets_of(other)):
             raise AllocationError(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
 
@@ -107,7 +107,7 @@ def _first_free(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster)
     texts = cluster.default_addr_pool or [networks.DEFAULT_ADDRESS_POOL]
     pools = [ipaddress.ip_network(text) for text in texts]
     if network.spec.ingress:
-        large = min(size, max(INGRESS_PREFIX, pools[0].prefixlen + INGRESS_SHARE_BITS))
+        large = min(size, max(INGRESS_PREFIX, pools[0].prefixlen + INGRESS_BLOCK_BITS))
         last_one = ipaddress.ip_network((int(pools[0].broadcast_address), large), strict=False)
         if not any(networks.overlap(last_one, other) for other in used):
             return last_one

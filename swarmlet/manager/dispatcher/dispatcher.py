@@ -29,21 +29,19 @@ from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.api.pb import TaskState
 from swarmlet.ca import rotation
-from swarmlet.manager.dispatcher import transport_switch as changeover
-from swarmlet.manager.dispatcher import validation as claims
-from swarmlet.manager.dispatcher.assignments import change_filters as facts
-from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.manager.dispatcher import transport_switch, validation
+from swarmlet.manager.dispatcher.assignments import change_filters, standalone_containers
 from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpointTable
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, takes_connections
 from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
-from swarmlet.manager.dispatcher.metrics import TaskFigures
-from swarmlet.manager.dispatcher.session import Outlet, Session, begun
+from swarmlet.manager.dispatcher.metrics import TaskMetrics
+from swarmlet.manager.dispatcher.session import MessageSink, Session, begun
 from swarmlet.manager.dispatcher.sessions import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
-from swarmlet.manager.usage import INTERVAL_MAX, UsageBook, interval_of
+from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.util.histogram import Histogram
@@ -81,11 +79,11 @@ class Dispatcher:
     ) -> None:
         """`managers` gives those that agents may connect to, `generation` that of the managers' group.
 
-        `barrier` is `Agreement.barrier`: no session begins before it has returned.
+        `barrier` is `Consensus.barrier`: no session begins before it has returned.
         """
-        self.tasks = TaskFigures()
+        self.tasks = TaskMetrics()
         self.heartbeat_delay_seconds = Histogram()
-        self.usage = UsageBook()
+        self.usage = UsageCache()
         """The CPU use of tasks, as agents report it."""
         self.store = store
         self.sessions = Sessions(store)
@@ -101,7 +99,7 @@ class Dispatcher:
         self._generation = generation
         self._leads = asyncio.Event()
         self._opening = asyncio.Semaphore(OPENED_AT_A_TIME)
-        self._terms_told: object = None
+        self._terms_sent: object = None
         self.draining = DrainingTasks(store, self.sessions)
         self.statuses = StatusWriter(store, now=now)
         self._liveness = Liveness(store, now=now, period_seconds=self._period_seconds)
@@ -134,14 +132,14 @@ class Dispatcher:
     @property
     def is_large(self) -> bool:
         """Whether the swarm is large enough for relays. Every manager knows that."""
-        return len(self.store.view.nodes) >= changeover.LARGE_NODES_MIN
+        return len(self.store.view.nodes) >= transport_switch.LARGE_NODES_MIN
 
     async def begun(self) -> None:
         """Returns when sessions can begin here, which is while this manager leads."""
         await self._leads.wait()
 
     async def _watch(self) -> None:
-        with self.store.watching(facts.concerns_agents) as watcher:
+        with self.store.watching(change_filters.concerns_agents) as watcher:
             await self._begin()
             while True:
                 try:
@@ -167,8 +165,8 @@ class Dispatcher:
 
         running = view.tasks.find("state", pb.TASK_STATE_RUNNING)
         await self._for_each(running, TASKS_AT_A_TIME, note_if_stopping)
-        self.transport = changeover.transport_for(len(view.nodes), pb.SESSION_TRANSPORT_GRPC)
-        self._terms_told = self._period_seconds(), self._trust(), self.transport
+        self.transport = transport_switch.transport_for(len(view.nodes), pb.SESSION_TRANSPORT_GRPC)
+        self._terms_sent = self._period_seconds(), self._trust(), self.transport
         self._leads.set()
         self.draining.begin(stopping, self.table.revision)
 
@@ -181,8 +179,8 @@ class Dispatcher:
             await self.store.pacer.run(partial(call_some, first))
 
     def _read_everything(self) -> None:
-        self._tell_terms()
-        self._tell_info()
+        self._send_terms()
+        self._send_info()
         left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
         for node_id in {*self.addresses.node_ids, *(node.id for node in self.store.view.nodes)}:
             self._refresh_address(node_id)
@@ -193,11 +191,11 @@ class Dispatcher:
         self.draining.begin(left, self.table.revision)
 
     def _known_services(self) -> set[str]:
-        """With guests, and with services that were removed while tasks of theirs still run."""
+        """With standalone containers, and with services that were removed while tasks of theirs still run."""
         view = self.store.view
         known = {*(service.id for service in view.services), *view.tasks.index_keys("service")}
         for network_id in view.nodes.index_keys("guest_network"):
-            known.update(*map(guests.entry_ids, view.nodes.find("guest_network", network_id)))
+            known.update(*map(standalone_containers.entry_ids, view.nodes.find("guest_network", network_id)))
         return known
 
     def _process(self, changes: Iterable[Change]) -> None:
@@ -207,7 +205,7 @@ class Dispatcher:
             self.tasks.note(change)
             match change.current:
                 case pb.Task() as task:
-                    if task.node_id and change.differs(facts.agent_facts):
+                    if task.node_id and change.differs(change_filters.agent_facts):
                         tasks[task.node_id][task.id] = None
                     if change.differs(endpoint_facts):
                         changed = services.setdefault(task.service_id, set())
@@ -215,12 +213,12 @@ class Dispatcher:
                             changed.add(task.id)
                 case pb.Service() as service:
                     services[service.id] = None
-                    if change.differs(facts.measured_every):
-                        self._tell_info()
+                    if change.differs(change_filters.measured_every):
+                        self._send_info()
                 case pb.Cluster():
-                    self._tell_terms()
+                    self._send_terms()
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):
-                        self._tell_info()
+                        self._send_info()
                     if change.differs(lambda cluster: cluster.overlay_keys):
                         # Nodes are told of the keys with the networks that need them.
                         encrypted = [n.id for n in self.store.view.networks if networks.is_encrypted(n)]
@@ -241,23 +239,28 @@ class Dispatcher:
     def _node_changed(self, node: pb.Node, change: Change) -> list[str]:
         """Returns the services whose endpoints the change may have changed."""
         if change.old is None or change.new is None:
-            self._tell_terms()
+            self._send_terms()
         self._end_if_gone(node.id)
         session = self.sessions.get(node.id)
-        if session is not None and change.differs(facts.role_facts):
+        if session is not None and change.differs(change_filters.role_facts):
             session.info_changed()
-        if change.differs(facts.manager_address):
-            self._tell_info()
-        if change.differs(facts.address_facts) and self._refresh_address(node.id):
+        if change.differs(change_filters.manager_address):
+            self._send_info()
+        if change.differs(change_filters.address_facts) and self._refresh_address(node.id):
             self.sessions.addresses_changed()
         entries: list[str] = []
-        if change.differs(facts.endpoint_facts):
+        if change.differs(change_filters.endpoint_facts):
             entries.extend(task.service_id for task in self.store.view.tasks.find("node", node.id))
-            entries.extend(guests.entry_ids(node))
-        if change.differs(guests.facts_of):
-            entries.extend([*guests.entry_ids(change.old), *guests.entry_ids(change.new)])
+            entries.extend(standalone_containers.entry_ids(node))
+        if change.differs(standalone_containers.facts_of):
+            entries.extend(
+                [*standalone_containers.entry_ids(change.old), *standalone_containers.entry_ids(change.new)]
+            )
             if session is not None:
-                touched = *guests.networks_with(change.old), *guests.networks_with(change.new)
+                touched = (
+                    *standalone_containers.networks_with(change.old),
+                    *standalone_containers.networks_with(change.new),
+                )
                 session.networks_changed(touched)
         return entries
 
@@ -283,13 +286,13 @@ class Dispatcher:
 
     def _network_changed(self, network: pb.Network, change: Change) -> list[str]:
         """Returns the services whose endpoints the change may have changed."""
-        if not change.differs(facts.shown_network):
+        if not change.differs(change_filters.shown_network):
             return []
         for session in self.sessions:
             session.networks_changed([network.id])
         view = self.store.view
         holders = view.nodes.find("share_network", network.id)
-        entries = [entry for node in holders for entry in guests.entry_ids(node)]
+        entries = [entry for node in holders for entry in standalone_containers.entry_ids(node)]
         return [*entries, *(service.id for service in view.services.find("network", network.id))]
 
     def _refresh_services(self, services: Mapping[str, Collection[str] | None]) -> list[str]:
@@ -333,18 +336,18 @@ class Dispatcher:
             return b"", b""
         return rotation.trusted_roots_pem(cluster.root_ca), rotation.issuer_public_key(cluster.root_ca)
 
-    def _tell_terms(self) -> None:
+    def _send_terms(self) -> None:
         """Tells the agents of a new heartbeat period or transport, and what a root rotation needs."""
         period_seconds = self._period_seconds()
-        self.transport = changeover.transport_for(len(self.store.view.nodes), self.transport)
+        self.transport = transport_switch.transport_for(len(self.store.view.nodes), self.transport)
         terms = period_seconds, self._trust(), self.transport
-        if terms != self._terms_told:
-            self._terms_told = terms
+        if terms != self._terms_sent:
+            self._terms_sent = terms
             for session in self.sessions:
                 session.period_seconds = self._jittered(period_seconds)
                 session.info_changed()
 
-    def _tell_info(self) -> None:
+    def _send_info(self) -> None:
         for session in self.sessions:
             session.info_changed()
 
@@ -356,7 +359,7 @@ class Dispatcher:
     def caught_up(self, session: Session) -> None:
         self.draining.confirmed(session.node_id, session.confirmed_revision)
 
-    def told_desired_state(self, task: pb.Task) -> TaskState.ValueType:
+    def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
         """The desired state, unless the task must first leave the balancers.
 
         A task that is still active in the table is one whose change this dispatcher has
@@ -388,7 +391,7 @@ class Dispatcher:
     # ---- sessions
 
     async def open(
-        self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | None:
         """Begins one agent's session, which the caller closes.
 
@@ -401,16 +404,16 @@ class Dispatcher:
             raise NotLeader
         if first.WhichOneof("message") not in ("hello", "not_ready"):
             raise InvalidArgument("a session begins with a hello message")
-        claims.check_hello(first.hello)
+        validation.check_hello(first.hello)
         with self._liveness.answering(node_id):
             # A leader that was replaced without noticing has an old state. By that, it might call the node
             # unknown, or have it remove tasks that it was given since.
             await self._barrier()
             async with self._opening:
-                return await self._open(node_id, peer_address, first, outlet)
+                return await self._open(node_id, peer_address, first, sink)
 
     async def _open(
-        self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | None:
         if first.HasField("not_ready"):
             await self._liveness.not_ready(node_id, first.not_ready.reason)
@@ -418,15 +421,17 @@ class Dispatcher:
         hello = first.hello
         period_seconds = self._jittered(self._period_seconds())
         await self._liveness.register(node_id, hello, hello.address or peer_address, period_seconds)
-        begin = partial(self._begin_session, node_id, outlet, hello, period_seconds)
+        begin = partial(self._begin_session, node_id, sink, hello, period_seconds)
         return await begun(self.store.pacer, begin)
 
-    def _begin_session(self, node_id: str, outlet: Outlet, hello: pb.Hello, period_seconds: float) -> Session:
+    def _begin_session(
+        self, node_id: str, sink: MessageSink, hello: pb.Hello, period_seconds: float
+    ) -> Session:
         if not self._leads.is_set():
             raise NotLeader
         if self.store.view.nodes.get(node_id) is None:
             raise unknown_node(node_id)
-        session = Session(node_id, self, self.sessions, outlet, hello=hello, period_seconds=period_seconds)
+        session = Session(node_id, self, self.sessions, sink, hello=hello, period_seconds=period_seconds)
         self.sessions.add(session)
         self.draining.connected(node_id)
         session.begin()
@@ -458,14 +463,14 @@ class Dispatcher:
                 self.heartbeat_delay_seconds.observe(session.note_heartbeat())
             case "status_report":
                 report = message.status_report
-                updates = claims.believable_updates(report, self.store.view.tasks)
+                updates = validation.believable_updates(report, self.store.view.tasks)
                 self.statuses.add(Report(session.node_id, updates, lambda: session.confirm(report.sequence)))
             case "applied":
                 session.applied(message.applied.version)
             case "usage":
-                self.usage.note(session.node_id, claims.believable_usage(message.usage), self._now())
+                self.usage.note(session.node_id, validation.believable_usage(message.usage), self._now())
             case "description":
-                claims.check_description(message.description)
+                validation.check_description(message.description)
                 self._descriptions.take(session, message.description)
             case "hello" | "not_ready":
                 raise InvalidArgument("a session has one hello message, at its beginning")

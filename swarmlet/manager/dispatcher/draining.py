@@ -20,7 +20,7 @@ from swarmlet.store.store import Store
 
 NODE_SECONDS = 10.0
 """How long a node that has been told may take. Normally milliseconds, up to 1.5 s while connections end."""
-_LOOKS = 10
+_POLLS = 10
 """How often, in that time, the leader looks which nodes have not confirmed yet."""
 
 log = structlog.get_logger(__name__)
@@ -67,7 +67,7 @@ class DrainingTasks:
         self._tasks |= left
         self._changes.append(_Change(revision, left, dict.fromkeys(self._unconfirmed(revision))))
         self._end_what_is_confirmed()
-        self._look_later()
+        self._poll_later()
 
     def _unconfirmed(self, revision: int) -> Iterator[str]:
         """The READY nodes that have not taken up a revision of the table, as far as it concerns them.
@@ -123,24 +123,24 @@ class DrainingTasks:
             if session is not None:
                 session.tasks_changed([task_id])
 
-    def _look_later(self) -> None:
+    def _poll_later(self) -> None:
         if self._changes and self._looking is None:
             loop = asyncio.get_running_loop()
-            self._looking = loop.call_later(NODE_SECONDS / _LOOKS, self._look)
+            self._looking = loop.call_later(NODE_SECONDS / _POLLS, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Finds the slow nodes. A node's time counts from when it was told."""
         self._looking = None
         now = asyncio.get_running_loop().time()
         for change in self._changes:
-            for node_id, told_at in list(change.nodes.items()):
-                if told_at is None:
+            for node_id, reported_at in list(change.nodes.items()):
+                if reported_at is None:
                     session = self._sessions.get(node_id)
-                    change.nodes[node_id] = now if session is not None and session.is_told else None
-                elif now - told_at >= NODE_SECONDS:
+                    change.nodes[node_id] = now if session is not None and session.is_sent else None
+                elif now - reported_at >= NODE_SECONDS:
                     self._call_slow(node_id, change.revision)
         self._end_what_is_confirmed()
-        self._look_later()
+        self._poll_later()
 
     def _call_slow(self, node_id: str, revision: int) -> None:
         # It may send requests to tasks that have stopped: users who miss some should find out why.

@@ -36,7 +36,7 @@ NOT_RESTARTED = "its daemon was stopped and has not come back"
 REASON_LENGTH_MAX = 1_000
 """Of the reason that a node gives for not being ready."""
 _IDLE_SECONDS = 3600.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 log = structlog.get_logger(__name__)
 
@@ -50,7 +50,7 @@ class Liveness:
         self._store = store
         self._now = now
         self._period_seconds = period_seconds
-        self._clock = _AttentiveClock()
+        self._clock = _PauseAwareClock()
         self._deadlines: dict[str, float] = {}
         self._restarting: set[str] = set()
         """Nodes whose deadline is the end of their restart's grace period."""
@@ -117,10 +117,10 @@ class Liveness:
             # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
             self.heard(node_id, period_seconds)
             # Hardly any node comes back changed, and under a new leader all come back at once.
-            if await self._store.pacer.run(functools.partial(self._is_news, node_id, hello, address)):
+            if await self._store.pacer.run(functools.partial(self._is_change, node_id, hello, address)):
                 await self._store.update(functools.partial(_make_ready, node_id, hello, address))
 
-    def _is_news(self, node_id: str, hello: pb.Hello, address: str) -> bool:
+    def _is_change(self, node_id: str, hello: pb.Hello, address: str) -> bool:
         node = self._store.view.nodes.get(node_id)
         return node is None or _as_ready(node, hello, address) != node
 
@@ -193,8 +193,8 @@ class Liveness:
         log.warning("node is down", node=node_id, hostname=node.description.hostname, reason=reason)
 
 
-class _AttentiveClock:
-    """The loop's time, without the time in which the loop stood still. Accurate to LOOK_SECONDS.
+class _PauseAwareClock:
+    """The loop's time, without the time in which the loop stood still. Accurate to POLL_SECONDS.
 
     A manager that is busy computing, or gets no processor time, does not read what nodes send, and must not
     judge them by their silence in that time. Without `run`, all of the loop's time counts.
@@ -202,22 +202,22 @@ class _AttentiveClock:
 
     def __init__(self) -> None:
         self._missed_seconds = 0.0
-        self._next_look: float | None = None
+        self._next_poll: float | None = None
 
     def time(self) -> float:
         now = asyncio.get_running_loop().time()
-        return min(now, self._next_look or now) - self._missed_seconds
+        return min(now, self._next_poll or now) - self._missed_seconds
 
     async def run(self) -> None:
         """Looks whether the loop is late, until cancelled."""
         loop = asyncio.get_running_loop()
         try:
             while True:
-                self._next_look = loop.time() + LOOK_SECONDS
-                await asyncio.sleep(LOOK_SECONDS)
-                self._missed_seconds += loop.time() - self._next_look
+                self._next_poll = loop.time() + POLL_SECONDS
+                await asyncio.sleep(POLL_SECONDS)
+                self._missed_seconds += loop.time() - self._next_poll
         finally:
-            self._next_look = None
+            self._next_poll = None
 
 
 def unknown_node(node_id: str) -> NotFound:

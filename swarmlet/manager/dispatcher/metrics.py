@@ -11,7 +11,7 @@ from swarmlet.store.watch import Change
 from swarmlet.util.histogram import LONG_SECONDS, Histogram
 
 
-class TaskFigures:
+class TaskMetrics:
     """Since this daemon's start, only from the times when it led."""
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """One agent's session: what it has been told, what it must still be told, what it confirmed.
 
 Made and fed by the dispatcher; holds no state that outlives the stream. Nothing is queued: the dispatcher
-marks what changed, and messages are made from the store when the outlet can take them. So a slow agent costs
+marks what changed, and messages are made from the store when the sink can take them. So a slow agent costs
 no memory and gets the current state. Messages for many agents are made and serialised once, see
 `assignments.networks`.
 """
@@ -19,15 +19,15 @@ import structlog
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
+from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments, ResyncRequired
 from swarmlet.manager.dispatcher.assignments.networks import Source as SurroundingsSource
-from swarmlet.manager.dispatcher.assignments.networks import Surroundings, TooOld
-from swarmlet.store.time_slicer import Pacer
+from swarmlet.store.time_slicer import TimeSlicer
 
 VERSIONS_UNCONFIRMED_MAX = 10_000
 """How many versions that an agent has not confirmed are remembered; older ones count with the next."""
-NEWS_AHEAD_MAX = 4
+DELTAS_AHEAD_MAX = 4
 """How many messages with news for all nodes an agent may have that it has not applied yet."""
-NEWS_AHEAD_SECONDS = 1.0
+DELTAS_AHEAD_SECONDS = 1.0
 """How long an agent with that many is sent no other. The next one has everything that is new by then."""
 CONFIRMATIONS_MAX = 10_000
 """How many may wait for an agent that sends reports, but does not read."""
@@ -51,7 +51,7 @@ class Source(SurroundingsSource, Protocol):
     def leads(self) -> bool:
         """Whether this manager still leads; if not, the session is about to end."""
 
-    def told_desired_state(self, task: pb.Task) -> TaskState.ValueType:
+    def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
         """The desired state that the task's agent may know of now."""
 
     def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo: ...
@@ -72,7 +72,7 @@ class Registry(Protocol):
     def closed(self, session: Session) -> None: ...
 
 
-class Outlet(Protocol):
+class MessageSink(Protocol):
     """Where a session's messages go; its owner calls `Session.speak` again when there is room."""
 
     @property
@@ -89,7 +89,7 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-async def begun(pacer: Pacer, begin: Callable[[], S]) -> S:
+async def begun(pacer: TimeSlicer, begin: Callable[[], S]) -> S:
     """The session that `begin` makes when its turn has come; closed if the caller is cancelled meanwhile."""
     sessions: list[S] = []
     try:
@@ -107,7 +107,7 @@ class Session:
         node_id: str,
         source: Source,
         registry: Registry,
-        outlet: Outlet,
+        sink: MessageSink,
         *,
         hello: pb.Hello,
         period_seconds: float,
@@ -123,18 +123,18 @@ class Session:
         """How many logs, commands in tasks and the like would end with it."""
         self._source = source
         self._registry = registry
-        self._outlet = outlet
+        self._sink = sink
         self._version = 0
         # By version that is not confirmed: the first revision of the table that it brought news of.
-        self._news_of_version: dict[int, int] = {}
-        self._news_at = 0.0
+        self._deltas_of_version: dict[int, int] = {}
+        self._deltas_at = 0.0
         """When the latest of these versions was sent."""
         self._holding_back: asyncio.TimerHandle | None = None
         # What the agent has, and what may differ from it.
-        self._told: dict[str, TaskState.ValueType] = {}
+        self._sent: dict[str, TaskState.ValueType] = {}
         self._secret_users: dict[str, set[str]] = {}
         self._config_users: dict[str, set[str]] = {}
-        self._surroundings = Surroundings(node_id, source, hello)
+        self._network_assignments = NetworkAssignments(node_id, source, hello)
         self._on: set[str] = set()
         """The networks on which the registry knows the node."""
         self._complete_due = True
@@ -143,19 +143,19 @@ class Session:
         self._dirty_services: dict[str, None] = {}
         self._dirty_networks: dict[str, None] = {}
         # The first revision of the table of which there is news that was not sent.
-        self._news_since: int | None = 1
+        self._deltas_since: int | None = 1
         self._info_due = True
         self._ack_due = False
         self._heartbeat_due = math.inf
         self._confirmations: list[int] = []
-        self._asked: list[pb.ManagerMessage] = []
+        self._requested: list[pb.ManagerMessage] = []
         self._is_called = False
 
     # ---- marking, by the dispatcher
 
     def tasks_changed(self, task_ids: Iterable[str]) -> None:
         self._dirty_tasks.update(dict.fromkeys(task_ids))
-        self.call_with_news()
+        self.call_with_deltas()
 
     def table_changed(self, revision: int, service_ids: Iterable[str], *, is_urgent: bool) -> None:
         """Marks a change of the endpoint table; `revision` is the first that this session has not been sent.
@@ -164,21 +164,21 @@ class Session:
         `is_urgent`: the stop of a task waits for the agent to apply the change.
         """
         self._dirty_services.update(dict.fromkeys(service_ids))
-        self._news_since = revision if self._news_since is None else self._news_since
+        self._deltas_since = revision if self._deltas_since is None else self._deltas_since
         if is_urgent:
-            self.call_with_news()
+            self.call_with_deltas()
         else:
             self._registry.call_later(self)
 
     def networks_changed(self, network_ids: Iterable[str]) -> None:
         self._dirty_networks.update(dict.fromkeys(network_ids))
-        self.call_with_news()
+        self.call_with_deltas()
 
     def everything_changed(self) -> None:
         self._complete_due = True
         self.call()
 
-    def call_with_news(self) -> None:
+    def call_with_deltas(self) -> None:
         """Has all changes that the agent does not know yet sent soon."""
         self._difference_due = True
         self.call()
@@ -189,7 +189,7 @@ class Session:
 
     def begin(self) -> None:
         """Answers the hello, so that heartbeats begin, however long the tables take to compute."""
-        self._outlet.send(self._info())
+        self._sink.send(self._info())
         self.call()
 
     def call(self) -> None:
@@ -199,11 +199,11 @@ class Session:
             self._registry.call(self)
 
     def acknowledge_heartbeat(self) -> None:
-        if self._info_due or self._outlet.is_full:
+        if self._info_due or self._sink.is_full:
             self._ack_due = True
             self.call()
         else:
-            self._outlet.send(HEARTBEAT_ACK)
+            self._sink.send(HEARTBEAT_ACK)
 
     def note_heartbeat(self) -> float:
         """Returns how many seconds late the heartbeat came."""
@@ -217,19 +217,19 @@ class Session:
             self.close(Unavailable("the agent does not read its messages"))
         self.call()
 
-    def ask(self, message: pb.ManagerMessage) -> None:
+    def send_request(self, message: pb.ManagerMessage) -> None:
         """Sends a request to the agent, such as for logs."""
-        self._asked.append(message)
+        self._requested.append(message)
         self.call()
 
     def applied(self, version: int) -> None:
         """Call when the agent has applied `version`, and with it all earlier ones."""
         if version > self._version:
             return
-        for old in [v for v in self._news_of_version if v <= version]:
-            del self._news_of_version[old]
+        for old in [v for v in self._deltas_of_version if v <= version]:
+            del self._deltas_of_version[old]
         self._source.caught_up(self)
-        if self._holding_back is not None and len(self._news_of_version) < NEWS_AHEAD_MAX:
+        if self._holding_back is not None and len(self._deltas_of_version) < DELTAS_AHEAD_MAX:
             self._holding_back.cancel()
             self._go_on()
 
@@ -237,13 +237,13 @@ class Session:
     def confirmed_revision(self) -> int:
         """Revision of the endpoint table up to which the agent has applied all that concerns it."""
         # Both are in ascending order, and what was sent is older than what was not.
-        oldest = next(iter(self._news_of_version.values()), self._news_since)
+        oldest = next(iter(self._deltas_of_version.values()), self._deltas_since)
         return self._source.table.revision if oldest is None else oldest - 1
 
     @property
-    def is_told(self) -> bool:
+    def is_sent(self) -> bool:
         """Whether the agent was sent all changes of the table that concern it, or does not read them."""
-        return self._news_since is None or self._outlet.is_full
+        return self._deltas_since is None or self._sink.is_full
 
     def close(self, error: Exception | None = None) -> None:
         """Ends the session, with `error` if there is one. Only the first call counts."""
@@ -254,13 +254,13 @@ class Session:
         for network_id in self._on:
             self._registry.moved(self, network_id, is_on=False)
         self._registry.closed(self)
-        self._outlet.end()
+        self._sink.end()
 
     # ---- sending
 
     def speak(self) -> None:
         """Sends pending messages, unless the agent has not read the earlier ones yet."""
-        if self.closed.is_set() or self._outlet.is_full or not self._source.leads:
+        if self.closed.is_set() or self._sink.is_full or not self._source.leads:
             return
         self._is_called = False
         try:
@@ -269,11 +269,11 @@ class Session:
             log.exception("cannot compute what to send to an agent", node=self.node_id)
             self.close(error)
             return
-        for network_id in self._on ^ self._surroundings.on:
+        for network_id in self._on ^ self._network_assignments.on:
             self._on ^= {network_id}
             self._registry.moved(self, network_id, is_on=network_id in self._on)
         for message in due:
-            self._outlet.send(*message)
+            self._sink.send(*message)
 
     def _due(self) -> list[_Parts]:
         due: list[_Parts] = []
@@ -291,8 +291,8 @@ class Session:
             due.extend(self._complete())
         elif self._difference_due:
             due.extend(self._difference())
-        asked, self._asked = self._asked, []
-        due.extend((message.SerializeToString(),) for message in asked)
+        requested, self._requested = self._requested, []
+        due.extend((message.SerializeToString(),) for message in requested)
         return due
 
     def _info(self) -> bytes:
@@ -303,13 +303,13 @@ class Session:
     def _complete(self) -> list[_Parts]:
         self._complete_due = False
         self._clear_dirty()
-        self._told.clear()
+        self._sent.clear()
         self._secret_users.clear()
         self._config_users.clear()
         assignments = pb.Assignments(complete=True)
         for task in self._source.store.view.tasks.find("node", self.node_id):
             self._add_task(assignments, task)
-        return self._numbered(assignments, self._surroundings.tell_all(assignments))
+        return self._numbered(assignments, self._network_assignments.send_all(assignments))
 
     def _difference(self) -> list[_Parts]:
         try:
@@ -318,18 +318,18 @@ class Session:
                 if self._holds_back():
                     return []
                 self._difference_due = False
-                news = self._surroundings.tell_news()
-                return [(_versioned(self._next_version()), news)] if news else self._nothing_new()
+                delta = self._network_assignments.send_deltas()
+                return [(_versioned(self._next_version()), delta)] if delta else self._nothing_new()
             return self._own_difference()
-        except TooOld:
+        except ResyncRequired:
             return self._complete()
 
     def _holds_back(self) -> bool:
         """Whether the agent should first apply the news that it already has."""
-        if len(self._news_of_version) < NEWS_AHEAD_MAX:
+        if len(self._deltas_of_version) < DELTAS_AHEAD_MAX:
             return False
         loop = asyncio.get_running_loop()
-        due = self._news_at + NEWS_AHEAD_SECONDS
+        due = self._deltas_at + DELTAS_AHEAD_SECONDS
         if loop.time() >= due:
             return False
         if self._holding_back is None:
@@ -341,8 +341,8 @@ class Session:
         self.call()
 
     def _nothing_new(self) -> list[_Parts]:
-        if self._news_since is not None:
-            self._news_since = None
+        if self._deltas_since is not None:
+            self._deltas_since = None
             self._source.caught_up(self)
         return []
 
@@ -352,10 +352,10 @@ class Session:
             task = self._source.store.view.tasks.get(task_id)
             if task is not None and task.node_id == self.node_id:
                 self._add_task(assignments, task)
-            elif self._told.pop(task_id, None) is not None:
+            elif self._sent.pop(task_id, None) is not None:
                 assignments.removed_task_ids.append(task_id)
                 self._release_files(assignments, task_id)
-        parts = self._surroundings.tell(
+        parts = self._network_assignments.notify(
             assignments,
             tasks_changed=self._dirty_tasks,
             networks_changed=self._dirty_networks,
@@ -381,14 +381,14 @@ class Session:
 
     def _next_version(self) -> int:
         self._version += 1
-        if self._news_since is not None:
-            self._news_of_version[self._version] = self._news_since
-            self._news_at = asyncio.get_running_loop().time()
-            self._news_since = None
-        if len(self._news_of_version) > VERSIONS_UNCONFIRMED_MAX:
-            oldest, following = list(self._news_of_version)[:2]
+        if self._deltas_since is not None:
+            self._deltas_of_version[self._version] = self._deltas_since
+            self._deltas_at = asyncio.get_running_loop().time()
+            self._deltas_since = None
+        if len(self._deltas_of_version) > VERSIONS_UNCONFIRMED_MAX:
+            oldest, following = list(self._deltas_of_version)[:2]
             # An agent that confirms the later version has applied the earlier one too.
-            self._news_of_version[following] = self._news_of_version.pop(oldest)
+            self._deltas_of_version[following] = self._deltas_of_version.pop(oldest)
         return self._version
 
     def _add_task(self, assignments: pb.Assignments, task: pb.Task) -> None:
@@ -397,13 +397,13 @@ class Session:
         has_ended = taskstate.is_terminal(task.status.state)
         if has_ended:
             self._release_files(assignments, task.id)
-        desired = self._source.told_desired_state(task)
-        if self._told.get(task.id) == desired:
+        desired = self._source.sent_desired_state(task)
+        if self._sent.get(task.id) == desired:
             return
-        self._told[task.id] = desired
-        told = assignments.tasks.add()
-        told.CopyFrom(task)
-        told.desired_state = desired
+        self._sent[task.id] = desired
+        sent = assignments.tasks.add()
+        sent.CopyFrom(task)
+        sent.desired_state = desired
         if not has_ended:
             self._add_files(assignments, task)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from swarmlet.api.errors import NotLeader
 from swarmlet.manager.dispatcher.session import Session
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 MOVED_SHARE = 0.02
 """Of all agents, at a time: each makes a new connection."""
 MOVED_MIN = 5
@@ -30,7 +30,7 @@ async def keep_spread(sessions: Callable[[], Sessions], rng: random.Random) -> N
     loop = asyncio.get_running_loop()
     sent_at: dict[str, float] = {}
     while True:
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
         since = loop.time() - SENT_AGAIN_SECONDS
         sent_at = {node_id: at for node_id, at in sent_at.items() if at > since}
         for session, address in moves(sessions(), rng, staying=sent_at):
@@ -47,7 +47,7 @@ def moves(
     if len(takers) == 1:
         takers.append("")
     share = total / max(1, len(takers))
-    room = {address: int(share) - len(sessions[address]) for address in takers if address}
+    capacity = {address: int(share) - len(sessions[address]) for address in takers if address}
     left = max(MOVED_MIN, int(total * MOVED_SHARE))
     found: list[tuple[Session, str]] = []
     for address, held in sessions.items():
@@ -55,11 +55,11 @@ def moves(
         if len(held) <= keeps * TOLERANCE:
             continue
         unused = [session for session in held if not session.users and session.node_id not in staying]
-        wanted = min(len(held) - int(keeps), len(unused), left - len(found))
-        for session in rng.sample(unused, wanted):
-            target = max(room, key=room.__getitem__, default="")
-            if room.get(target, 0) <= 0:
+        desired = min(len(held) - int(keeps), len(unused), left - len(found))
+        for session in rng.sample(unused, desired):
+            target = max(capacity, key=capacity.__getitem__, default="")
+            if capacity.get(target, 0) <= 0:
                 return found
-            room[target] -= 1
+            capacity[target] -= 1
             found.append((session, target))
     return found

@@ -21,7 +21,7 @@ URGENT_SHARE_SECONDS = 0.00005
 SHARE_SECONDS = 0.0004
 """The same for each agent, for changes that all nodes are told of and no task waits for. Sending one takes
 the leader a quarter of that, so that endless changes leave it time for everything else."""
-RETURN_SECONDS_MAX = 5.0
+RETURN_TIMEOUT_SECONDS = 5.0
 """How long a node that was disconnected is given to come back: a busy one loses its session for a moment."""
 
 
@@ -104,7 +104,7 @@ class Sessions:
         self._have_addresses_changed = False
         self._called_later.clear()
         for session in called:
-            session.call_with_news()
+            session.call_with_deltas()
 
     def _let_speak(self) -> None:
         called, self._called = self._called, {}
@@ -113,12 +113,12 @@ class Sessions:
 
     # ---- for other parts of the manager
 
-    def ask(self, node_id: str, message: pb.ManagerMessage) -> bool:
+    def send_request(self, node_id: str, message: pb.ManagerMessage) -> bool:
         """Sends a request to a node; returns False if the node is not connected."""
         session = self._by_node.get(node_id)
         if session is None:
             return False
-        session.ask(message)
+        session.send_request(message)
         return True
 
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
@@ -137,7 +137,7 @@ class Sessions:
     async def returns(self, node_id: str) -> bool:
         """Waits up to 5 s for a node to have a session again; returns whether it has one."""
         try:
-            async with asyncio.timeout(RETURN_SECONDS_MAX):
+            async with asyncio.timeout(RETURN_TIMEOUT_SECONDS):
                 return await self.connected(node_id)
         except TimeoutError:
             return False

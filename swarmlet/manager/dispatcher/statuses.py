@@ -22,7 +22,7 @@ from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.histogram import SIZES, Histogram
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 BATCH_SECONDS = 0.025
 """How long reports are collected."""
@@ -123,7 +123,7 @@ class Descriptions:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._newest: dict[Session, pb.NodeDescription] = {}
-        self._storing = Background()
+        self._storing = TaskSet()
 
     def take(self, session: Session, description: pb.NodeDescription) -> None:
         """Ends the session if the description cannot be stored."""

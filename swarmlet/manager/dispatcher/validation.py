@@ -26,7 +26,7 @@ LOG_BATCH_BYTES_MAX = 2 << 20
 LOG_SECONDS_MAX = 253_402_300_799
 """The end of the year 9999, as far as times can be written."""
 NETWORK_REPORT_BYTES_MAX = 1 << 20
-ANSWER_BYTES_MAX = 2 << 20
+RESPONSE_BYTES_MAX = 2 << 20
 """One message of an answer to a manager's call."""
 
 
@@ -54,9 +54,9 @@ def check_log_batch(batch: pb.LogBatch) -> None:
         raise InvalidArgument("a log line has an invalid timestamp")
 
 
-def check_answer(answer: pb.AgentAnswer) -> None:
+def check_response(response: pb.AgentAnswer) -> None:
     """Raises InvalidArgument."""
-    _check_size("an answer", answer, ANSWER_BYTES_MAX)
+    _check_size("an answer", response, RESPONSE_BYTES_MAX)
 
 
 def check_network_report(report: pb.NetworkReport) -> None:

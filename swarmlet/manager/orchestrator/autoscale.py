@@ -16,7 +16,7 @@ from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Key, Plan, edit
-from swarmlet.manager.usage import UsageBook, interval_of
+from swarmlet.manager.usage import UsageCache, interval_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
@@ -32,7 +32,7 @@ ONE_CPU = 10**9
 class Autoscaler:
     name = "autoscaler"
 
-    def __init__(self, usage: UsageBook) -> None:
+    def __init__(self, usage: UsageCache) -> None:
         self._usage = usage
         # How many replicas each service needed at what time, since this manager leads.
         self._right: dict[str, list[tuple[datetime, int]]] = {}
@@ -55,16 +55,16 @@ class Autoscaler:
         # A step has the service planned again at once, but the next step needs new measurements.
         is_rested = is_over(time_of(service.autoscale_status.scaled_at) + interval, interval, now)
         shares = self._shares(view, service, now) if is_rested else []
-        wanted = self._wanted(service, shares, now) if is_rested else replicas
-        plan = Plan(look_again=now + interval)
-        bounded = min(max(wanted, bounds.min), bounds.max)
+        desired = self._wanted(service, shares, now) if is_rested else replicas
+        plan = Plan(requeue=now + interval)
+        bounded = min(max(desired, bounds.min), bounds.max)
         if bounded > replicas and (refused := spec_refusal(view.cluster(), service.spec)):
             reason = f"needs more replicas, but {refused}"
             if service.autoscale_status.message != reason:
                 plan.edits.append(_scale(service, replicas, reason, now))
         elif bounded != replicas:
             plan.edits.append(_scale(service, bounded, _reason(replicas, bounded, bounds, shares), now))
-        elif wanted > bounded:
+        elif desired > bounded:
             reason = f"needs more than its maximum of {bounds.max} replicas"
             if service.autoscale_status.message != reason:
                 plan.edits.append(_scale(service, replicas, reason, now))

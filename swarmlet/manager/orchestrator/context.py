@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.revision import Revision
-from swarmlet.api.taskstate import is_occupying, is_terminal, is_wanted_up
+from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, is_over, mode_of, node_fit_of, time_of
 from swarmlet.store.tables import Tables
@@ -24,7 +24,7 @@ UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
-class Situation:
+class PlanContext:
     """What every slot of one service is judged by, in one plan."""
 
     def __init__(self, view: Tables, service: pb.Service, now: datetime) -> None:
@@ -42,8 +42,8 @@ class Situation:
 
     def node_fit(self, task: pb.Task) -> NodeFit:
         own = task.spec.placement.constraints
-        wanted = self.service.spec.task_template.placement.constraints
-        if own and (own == wanted or self.revision.is_outdated(task)):
+        desired = self.service.spec.task_template.placement.constraints
+        if own and (own == desired or self.revision.is_outdated(task)):
             return node_fit_of(task, self.view.nodes.get)
         # Else the node meets what the service requires now; the task's own constraints no longer matter.
         fit = self._node_fits.get(task.node_id)
@@ -110,11 +110,11 @@ class SlotTasks:
         return self.newest.slot
 
 
-def sort_slot(s: Situation, tasks: Sequence[pb.Task]) -> SlotTasks:
+def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
     """`tasks` are all of one slot, at least one. The best of each kind comes first."""
     slot = SlotTasks(sorted(tasks, key=age_order))
     for task in slot.tasks:
-        if is_wanted_up(task):
+        if is_desired_up(task):
             (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
@@ -122,7 +122,7 @@ def sort_slot(s: Situation, tasks: Sequence[pb.Task]) -> SlotTasks:
     return slot
 
 
-def _merit(s: Situation, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, str]]:
+def _merit(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, str]]:
     is_running = task.status.state == pb.TASK_STATE_RUNNING
     return (
         s.is_healthy(task),

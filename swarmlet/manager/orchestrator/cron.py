@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import begin_run, next_run
-from swarmlet.manager.orchestrator.context import Situation
+from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.store.store import Transaction
@@ -20,7 +20,7 @@ LATE_MAX = timedelta(minutes=1)
 RUNS_AT_ONCE_MAX = 100
 
 
-def plan_schedule(s: Situation, schedule: pb.Schedule, *, is_running: bool, plan: Plan) -> None:
+def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: Plan) -> None:
     """Adds to `plan` the beginning of a run that is due, or when to look again."""
     status = s.service.job_status
     if not status.HasField("next_run"):
@@ -32,14 +32,14 @@ def plan_schedule(s: Situation, schedule: pb.Schedule, *, is_running: bool, plan
     if due > latest:
         plan.edits.append(_set_next_run(s, latest))
     elif due > s.now:
-        plan.look_again_at(due)
+        plan.requeue_at(due)
     else:
         plan.edits.append(_begin_or_skip(s, schedule, due, is_running=is_running))
 
 
 @edit
 def _begin_or_skip(
-    tx: Transaction, s: Situation, schedule: pb.Schedule, due: datetime, *, is_running: bool
+    tx: Transaction, s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool
 ) -> None:
     service = unchanged_service(tx, s.service)
     if service is None:
@@ -55,7 +55,7 @@ def _begin_or_skip(
         status.next_run.FromDatetime(next_run(schedule, s.now))
 
 
-def _reason_to_skip(s: Situation, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
+def _reason_to_skip(s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
     """Empty when the run may begin."""
     newest = next_run(schedule, max(due - timedelta(seconds=1), s.now - LATE_MAX))
     if newest > s.now and schedule.missed == pb.SCHEDULE_MISSED_SKIP:
@@ -68,7 +68,7 @@ def _reason_to_skip(s: Situation, schedule: pb.Schedule, due: datetime, *, is_ru
 
 
 @edit
-def _set_next_run(tx: Transaction, s: Situation, at: datetime) -> None:
+def _set_next_run(tx: Transaction, s: PlanContext, at: datetime) -> None:
     service = unchanged_service(tx, s.service)
     if service is not None:
         with tx.edit(service) as changed:

@@ -16,8 +16,8 @@ from itertools import count
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import is_job, runs_of, schedule_of
-from swarmlet.api.taskstate import has_completed, is_occupying, is_terminal, is_wanted_up
-from swarmlet.manager.orchestrator.context import Situation, is_given_up, sort_slot
+from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
+from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule
 from swarmlet.manager.orchestrator.restart import may_follow
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
@@ -44,7 +44,7 @@ class _Run:
         return key not in self.done and key not in self.at_work and key not in self.given_up
 
 
-def _plan_job(s: Situation, plan: Plan) -> Iterator[None]:
+def _plan_job(s: PlanContext, plan: Plan) -> Iterator[None]:
     runs = {iteration: _Run(iteration) for iteration in runs_of(s.service.job_status)}
     past: list[pb.Task] = []
     stopping: set[SlotKey] = set()
@@ -58,9 +58,9 @@ def _plan_job(s: Situation, plan: Plan) -> Iterator[None]:
             past.append(task)
         else:
             run.tasks.setdefault(slot_key(task), []).append(task)
-        if not is_wanted_up(task) and is_occupying(task) and s.node_fit(task) is not NodeFit.LOST:
+        if not is_desired_up(task) and is_occupying(task) and s.node_fit(task) is not NodeFit.LOST:
             stopping.add(slot_key(task))
-    if superseded := [task for task in past if is_wanted_up(task)]:
+    if superseded := [task for task in past if is_desired_up(task)]:
         # Their successors are planned once these stops are stored, and wait for their end.
         plan.edits.extend(stop(task.id, s.now) for task in superseded)
         return
@@ -82,25 +82,25 @@ def _plan_job(s: Situation, plan: Plan) -> Iterator[None]:
         plan_schedule(s, schedule, is_running=bool(unfinished), plan=plan)
 
 
-def _plan_slot(s: Situation, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: Plan) -> None:
+def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: Plan) -> None:
     if key in run.done:
         # These were created while the node of the task that has completed was lost.
-        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_wanted_up(task))
+        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
         return
     slot = sort_slot(s, tasks)
-    wanted = slot.current or slot.outdated
-    if not wanted:
+    desired = slot.current or slot.outdated
+    if not desired:
         if is_given_up(slot):
             run.given_up.add(key)
         return
-    task = wanted[0]
+    task = desired[0]
     is_out_of_sight = s.node_fit(task) is NodeFit.LOST and not is_terminal(task.status.state)
     if is_out_of_sight and s.is_global and may_follow(task, slot.tasks):
         # No other node could take its place, and the next run need not wait for one that may never return.
         return
-    has_no_room = s.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
+    has_no_capacity = s.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
     # The next run need not wait for a node that cannot run this one.
-    (run.given_up if has_no_room else run.at_work).add(key)
+    (run.given_up if has_no_capacity else run.at_work).add(key)
     if is_out_of_sight and not may_follow(task, slot.tasks):
         # It may still complete, and must not be started again.
         return
@@ -112,40 +112,40 @@ def _plan_slot(s: Situation, run: _Run, key: SlotKey, tasks: list[pb.Task], plan
 
 
 def _fill_slots(
-    s: Situation, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: Plan
+    s: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: Plan
 ) -> Generator[None, None, bool]:
     """Fills open slots of the run, as many as may be at work. Returns whether the run is still to end."""
     slots: Iterable[SlotKey]
     if s.is_global:
         slots, beside = _fit_nodes(s), [run]
-        left = room = sum(map(run.is_open, slots))
+        left = capacity = sum(map(run.is_open, slots))
     else:
         # Runs at the same time have different slots.
         slots, beside = ((s.service.id, number, "") for number in count(1)), runs
         job = s.service.spec.mode.replicated_job
         left = job.total_completions - len(run.done) - len(run.at_work) - len(run.given_up)
-        room = job.max_concurrent - len(run.at_work | stopping)
+        capacity = job.max_concurrent - len(run.at_work | stopping)
     is_to_end = left > 0 or bool(run.at_work)
-    room = min(room, NEW_SLOTS_PER_PASS_MAX)
+    capacity = min(capacity, NEW_SLOTS_PER_PASS_MAX)
     for key in slots:
-        if left <= 0 or room <= 0:
+        if left <= 0 or capacity <= 0:
             break
         if all(other.is_open(key) for other in beside):
             left -= 1
             if key not in stopping:
-                room -= 1
+                capacity -= 1
                 plan.edits.append(fill(s, key[1], key[2], (), run=run.iteration))
         yield
     return is_to_end
 
 
-def _fit_nodes(s: Situation) -> list[SlotKey]:
+def _fit_nodes(s: PlanContext) -> list[SlotKey]:
     constraints = s.service.spec.task_template.placement.constraints
     fit = (node for node in s.view.nodes if takes_tasks(node) and node_matches(constraints, node))
     return [(s.service.id, 0, node.id) for node in fit]
 
 
-def _forget_slots(s: Situation, past: list[pb.Task], plan: Plan) -> None:
+def _forget_slots(s: PlanContext, past: list[pb.Task], plan: Plan) -> None:
     """Removes the history of slots that no run will have again, as after scaling down."""
     if s.is_global:
         remove_all(s, (t for t in past if s.view.nodes.get(t.node_id) is None), plan)
@@ -158,7 +158,7 @@ def _forget_slots(s: Situation, past: list[pb.Task], plan: Plan) -> None:
 
 
 @edit
-def _forget_runs(tx: Transaction, s: Situation, ended: set[int]) -> None:
+def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
     """Takes runs that have ended off the list of those that go on beside the newest."""
     service = unchanged_service(tx, s.service)
     if service is not None:

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import has_completed, is_terminal, is_wanted_up
+from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal
 from swarmlet.manager.orchestrator.context import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
@@ -76,7 +76,7 @@ class Reaper:
         else:
             until = self._down_since.setdefault(node_id, now) + ORPHANED_AFTER
             if now < until:
-                return Plan(look_again=until)
+                return Plan(requeue=until)
         tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
         return Plan([_orphan(task.id, now) for task in tasks if not is_terminal(task.status.state)])
 
@@ -111,7 +111,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         t
         for t in tasks
         if is_terminal(t.status.state)
-        and not is_wanted_up(t)
+        and not is_desired_up(t)
         and t.desired_state != pb.TASK_STATE_REMOVE
         and not (has_completed(t) and t.job_iteration.index in runs)
     ]
@@ -134,7 +134,7 @@ def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> in
     if kept < 0:
         return -1
     is_settled = service.update_status.state not in UPDATING and any(
-        is_wanted_up(t) and t.status.state == pb.TASK_STATE_RUNNING for t in tasks
+        is_desired_up(t) and t.status.state == pb.TASK_STATE_RUNNING for t in tasks
     )
     return kept if is_settled else max(kept, 1)
 
@@ -159,7 +159,7 @@ def _remove(tx: Transaction, task_id: str, now: datetime) -> None:
 @edit
 def _forget(tx: Transaction, task_id: str) -> None:
     task = tx.get(pb.Task, task_id)
-    if task is not None and _is_over(task) and not is_wanted_up(task):
+    if task is not None and _is_over(task) and not is_desired_up(task):
         tx.delete(pb.Task, task_id)
 
 

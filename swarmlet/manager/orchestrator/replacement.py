@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
-from swarmlet.manager.orchestrator.context import SETTLE, Situation, SlotTasks
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
 from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, ended_by_itself, is_over, time_of
 from swarmlet.manager.reconcile import Plan
@@ -26,7 +26,7 @@ LEAVE_WAIT_MAX = timedelta(minutes=2)
 """How long a task that has to leave its node serves on until its successor runs elsewhere."""
 
 
-def pair_of(s: Situation, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
+def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
     """The task that the slot is to have, and the one that may serve until then. One must be wanted up."""
     for task in slot.current:
         moving = next((other for other in slot.current if task.moves_from == other.id), None)
@@ -46,13 +46,13 @@ def pair_of(s: Situation, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
     return new, old
 
 
-def _has_taken_over(s: Situation, task: pb.Task) -> bool:
+def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
     return restart.has_done_its_work(task) or (
         task.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(task)
     )
 
 
-def goes_on(s: Situation, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
+def goes_on(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
     """Whether the old task of a pair stays for now."""
     if restart.has_done_its_work(new):
         return False
@@ -68,7 +68,7 @@ def goes_on(s: Situation, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
         until = time_of(new.running_since) + overlap
         if is_over(until, overlap, s.now):
             return False
-        plan.look_again_at(until)
+        plan.requeue_at(until)
         return True
     if is_leaving:
         return _may_leave_later(s, new, plan)
@@ -81,19 +81,19 @@ def goes_on(s: Situation, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
     return False
 
 
-def _may_leave_later(s: Situation, new: pb.Task, plan: Plan) -> bool:
+def _may_leave_later(s: PlanContext, new: pb.Task, plan: Plan) -> bool:
     until = time_of(new.created_at) + LEAVE_WAIT_MAX
-    plan.look_again_at(until)
+    plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.
     has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
     return not has_no_node and not is_over(until, LEAVE_WAIT_MAX, s.now)
 
 
-def _is_prepared(s: Situation, task: pb.Task) -> bool:
+def _is_prepared(s: PlanContext, task: pb.Task) -> bool:
     return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, s.now)
 
 
-def count_takeovers(s: Situation, slots: Iterable[SlotTasks]) -> None:
+def count_takeovers(s: PlanContext, slots: Iterable[SlotTasks]) -> None:
     """Sets how many more slots may now be without a running task because of an update.
 
     The update begins with no more slots at a time than that. But slots whose new image was missing when
@@ -103,14 +103,14 @@ def count_takeovers(s: Situation, slots: Iterable[SlotTasks]) -> None:
     s.takeovers_left = (s.update_config.parallelism or len(s.view.tasks)) - changing
 
 
-def _is_changing(s: Situation, slot: SlotTasks) -> bool:
+def _is_changing(s: PlanContext, slot: SlotTasks) -> bool:
     if not slot.current or any(map(s.is_up, slot.outdated)):
         return False
     new = slot.current[0]
     return bool(new.takes_place_of) and _is_prepared(s, new) and new.status.state < pb.TASK_STATE_RUNNING
 
 
-def may_be_joined(s: Situation, leaving: pb.Task, slot: SlotTasks) -> bool:
+def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
     """Whether a task that has to leave its node runs until its successor does, as in an update.
 
     Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
@@ -123,7 +123,7 @@ def may_be_joined(s: Situation, leaving: pb.Task, slot: SlotTasks) -> bool:
     return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)
 
 
-def _is_evacuated(s: Situation, task: pb.Task) -> bool:
+def _is_evacuated(s: PlanContext, task: pb.Task) -> bool:
     """Whether the task's host shuts down, and one more of its kind does no harm.
 
     All replicas may be on that host. A single one, or one with data, may rely on never running twice.

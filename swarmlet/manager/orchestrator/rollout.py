@@ -18,7 +18,7 @@ from enum import Enum, auto
 from swarmlet.api import pb
 from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.orchestrator.context import SETTLE, Situation, SlotTasks
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
 from swarmlet.manager.orchestrator.slot import replace
@@ -67,13 +67,13 @@ class _Slot:
     """The slot's first task that counts as a failure of this update."""
     replaced: pb.Task | None = None
     """The old task, if it still runs although the new one does too."""
-    has_no_room: bool = False
+    has_no_capacity: bool = False
     """Whether no node has room for the slot's task, nor had before the update."""
     is_tried_again: bool = False
     """Whether none of its new tasks has run or ended since the update was resumed, but some had before."""
 
 
-def plan_rollout(s: Situation, slots: Iterable[SlotTasks], plan: Plan) -> Iterator[None]:
+def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: Plan) -> Iterator[None]:
     """Adds to `plan` the next steps of the service's update, and its beginning and end.
 
     Looks at one slot in each step.
@@ -94,7 +94,7 @@ def plan_rollout(s: Situation, slots: Iterable[SlotTasks], plan: Plan) -> Iterat
         return
     if any(slot.progress is not Progress.DONE or slot.replaced for slot in judged):
         _go_on(s, judged, plan)
-    elif not judged or not all(slot.has_no_room for slot in judged):
+    elif not judged or not all(slot.has_no_capacity for slot in judged):
         # Otherwise no slot has room for its task, so nothing that runs is updated yet.
         _finish(s, judged, plan)
 
@@ -102,7 +102,7 @@ def plan_rollout(s: Situation, slots: Iterable[SlotTasks], plan: Plan) -> Iterat
 # ---- judging
 
 
-def _judge(s: Situation, slot: SlotTasks) -> _Slot:
+def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
     is_outdated = [s.revision.is_outdated(task) for task in slot.tasks]
     # What came after the last task of another revision; earlier ones may be of an update long ago.
     since = max((i + 1 for i, outdated in enumerate(is_outdated) if outdated), default=0)
@@ -118,7 +118,7 @@ def _judge(s: Situation, slot: SlotTasks) -> _Slot:
         new = slot.current[0]
         if _waits_for_node(new) and since and not any(map(was_assigned, slot.tasks)):
             # There was no room for it before the update either: no reason to hold the update up.
-            return _Slot(slot, Progress.DONE, new, has_no_room=True)
+            return _Slot(slot, Progress.DONE, new, has_no_capacity=True)
         is_changing = since > 0 and not reached
         progress = Progress.CHANGING if is_changing else Progress.DONE
         runs = new.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(new)
@@ -138,11 +138,11 @@ def _judge(s: Situation, slot: SlotTasks) -> _Slot:
     return _Slot(slot, Progress.OUTDATED if serves else Progress.IDLE, old)
 
 
-def _is_of_update(s: Situation, task: pb.Task) -> bool:
+def _is_of_update(s: PlanContext, task: pb.Task) -> bool:
     return task.spec_version == s.service.spec_version
 
 
-def _was_tried(s: Situation, ended: pb.Task) -> bool:
+def _was_tried(s: PlanContext, ended: pb.Task) -> bool:
     """Whether the task ended in this update: what ended before a paused one was resumed does not count."""
     status = s.service.update_status
     if not _is_of_update(s, ended) or status.state == pb.UPDATE_STATE_NONE:
@@ -152,7 +152,7 @@ def _was_tried(s: Situation, ended: pb.Task) -> bool:
     return ended_at(ended) >= began or began > s.now + CLOCK_SLACK
 
 
-def _has_failed(s: Situation, task: pb.Task) -> bool:
+def _has_failed(s: PlanContext, task: pb.Task) -> bool:
     if _has_no_node(s, task):
         return True
     if not ended_by_itself(task) or has_done_its_work(task):
@@ -165,12 +165,12 @@ def _has_failed(s: Situation, task: pb.Task) -> bool:
     return ended_at(task) - time_of(task.running_since) <= s.monitor
 
 
-def _ended_before(s: Situation, task: pb.Task) -> bool:
+def _ended_before(s: PlanContext, task: pb.Task) -> bool:
     """Whether the task had ended when the update began, or was resumed."""
     return is_terminal(task.status.state) and ended_at(task) < time_of(s.service.update_status.started_at)
 
 
-def _has_no_node(s: Situation, task: pb.Task) -> bool:
+def _has_no_node(s: PlanContext, task: pb.Task) -> bool:
     """Whether the new task has waited long enough for a node, or for an address."""
     return _waits_for_node(task) and is_over(_no_node_until(s, task), NO_NODE_MAX, s.now)
 
@@ -179,14 +179,14 @@ def _waits_for_node(task: pb.Task) -> bool:
     return task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
 
 
-def _no_node_until(s: Situation, task: pb.Task) -> datetime:
+def _no_node_until(s: PlanContext, task: pb.Task) -> datetime:
     return max(time_of(task.created_at), time_of(s.service.update_status.started_at)) + NO_NODE_MAX
 
 
 # ---- steps
 
 
-def _go_on(s: Situation, judged: list[_Slot], plan: Plan) -> None:
+def _go_on(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
     config = s.update_config
     delay = nanoseconds(config.delay_ns)
     busy = 0
@@ -199,10 +199,10 @@ def _go_on(s: Situation, judged: list[_Slot], plan: Plan) -> None:
         elif slot.progress is Progress.CHANGING:
             busy += 1
             if _waits_for_node(slot.old):
-                plan.look_again_at(_no_node_until(s, slot.old))
+                plan.requeue_at(_no_node_until(s, slot.old))
         elif slot.is_replaced and slot.reached_at and not is_over(slot.reached_at + pause, pause, s.now):
             busy += 1
-            plan.look_again_at(slot.reached_at + pause)
+            plan.requeue_at(slot.reached_at + pause)
         elif slot.replaced and waiting:
             # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
             plan.edits.append(stop(slot.replaced.id, s.now))
@@ -211,29 +211,29 @@ def _go_on(s: Situation, judged: list[_Slot], plan: Plan) -> None:
         plan.edits.append(_replace(s, slot))
 
 
-def _replace(s: Situation, slot: _Slot) -> Edit:
+def _replace(s: PlanContext, slot: _Slot) -> Edit:
     """Gives the slot its new task. The one that serves there goes on until the new one has taken over."""
     if not s.is_up(slot.old):
         return replace(s, slot.old, stop_old=not may_be_joined(s, slot.old, slot.slot))
     return replace(s, slot.old, stop_old=False, waits_for="" if s.starts_first else slot.old.id)
 
 
-def _finish(s: Situation, judged: list[_Slot], plan: Plan) -> None:
+def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
     if again := [slot.old for slot in judged if slot.is_tried_again]:
         for task in filter(_waits_for_node, again):
-            plan.look_again_at(_no_node_until(s, task))
+            plan.requeue_at(_no_node_until(s, task))
         return
     done_at = max((slot.reached_at for slot in judged if slot.is_replaced and slot.reached_at), default=None)
     monitor = s.monitor
     if done_at is not None and not is_over(done_at + monitor, monitor, s.now):
-        plan.look_again_at(done_at + monitor)
+        plan.requeue_at(done_at + monitor)
     elif s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_ROLLBACK_COMPLETED, "rollback completed"))
     else:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_COMPLETED, "update completed"))
 
 
-def _stop_on_failure(s: Situation, judged: list[_Slot], plan: Plan) -> bool:
+def _stop_on_failure(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
     """Pauses or rolls back the update if too many tasks have failed. Returns whether that is so."""
     config = s.update_config
     if config.failure_action == pb.FAILURE_ACTION_CONTINUE:
@@ -252,7 +252,7 @@ def _stop_on_failure(s: Situation, judged: list[_Slot], plan: Plan) -> bool:
     return True
 
 
-def _reason(s: Situation, failed: pb.Task) -> str:
+def _reason(s: PlanContext, failed: pb.Task) -> str:
     """Names the task and its error. What followed for the update is in the update's state."""
     node = s.view.nodes.get(failed.node_id)
     # A global service's tasks are named by the ids of their nodes, which mean nothing to users.
@@ -267,7 +267,7 @@ def _reason(s: Situation, failed: pb.Task) -> str:
 
 
 @edit
-def _set_status(tx: Transaction, s: Situation, state: pb.UpdateState.ValueType, message: str) -> None:
+def _set_status(tx: Transaction, s: PlanContext, state: pb.UpdateState.ValueType, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None:
         return
@@ -283,7 +283,7 @@ def _set_status(tx: Transaction, s: Situation, state: pb.UpdateState.ValueType, 
 
 
 @edit
-def _roll_back(tx: Transaction, s: Situation, message: str) -> None:
+def _roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None or not service.HasField("previous_spec"):
         return

@@ -14,8 +14,8 @@ from itertools import count, islice
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.taskstate import is_occupying, is_terminal, is_wanted_up
-from swarmlet.manager.orchestrator.context import Situation, SlotTasks, is_given_up, sort_slot
+from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot
@@ -40,7 +40,7 @@ class ServiceController:
     modes: Collection[str]
     is_own: Callable[[pb.Task], bool]
     """Whether a task belongs to a service of these modes."""
-    plan_service: Callable[[Situation, Plan], Iterator[None]]
+    plan_service: Callable[[PlanContext, Plan], Iterator[None]]
     """Adds to the plan in steps. All slots are judged by their tasks at the beginning."""
     plan_node: Callable[[Tables, str, datetime, Plan], None]
 
@@ -71,7 +71,7 @@ class ServiceController:
             case str(service_id):
                 service = view.services.get(service_id)
                 if service is not None and mode_of(service) in self.modes:
-                    plan.gradual = self.plan_service(Situation(view, service, now), plan)
+                    plan.gradual = self.plan_service(PlanContext(view, service, now), plan)
         return plan
 
 
@@ -92,7 +92,7 @@ def _what_tasks_go_by(node: pb.Node) -> object:
     return node.status.state, node.status.addr, node.spec, node.description
 
 
-def remove_all(s: Situation, tasks: Iterable[pb.Task], plan: Plan) -> None:
+def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: Plan) -> None:
     plan.edits.extend(
         stop(task.id, s.now, pb.TASK_STATE_REMOVE)
         for task in tasks
@@ -105,29 +105,29 @@ def remove_all(s: Situation, tasks: Iterable[pb.Task], plan: Plan) -> None:
 
 def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) -> None:
     """Plans the slots of the tasks on one node; all of a service only while it is updated."""
-    situations: dict[str, Situation] = {}
+    situations: dict[str, PlanContext] = {}
     whole: set[str] = set()
     slots = {
         slot_key(task): task.service_id
         for task in view.tasks.find("node", node_id)
-        if is_wanted_up(task) or not is_terminal(task.status.state)
+        if is_desired_up(task) or not is_terminal(task.status.state)
     }
     for key, service_id in slots.items():
         service = view.services.get(service_id)
         if service is None or mode_of(service) != "replicated":
             continue
-        situation = situations.setdefault(service_id, Situation(view, service, now))
-        slot = sort_slot(situation, view.tasks.find("slot", key))
-        if situation.is_updating or slot.outdated:
+        context = situations.setdefault(service_id, PlanContext(view, service, now))
+        slot = sort_slot(context, view.tasks.find("slot", key))
+        if context.is_updating or slot.outdated:
             # The update may have to replace what the node has lost, and may be waiting for its delay.
             # Tasks from before an update may be outdated because of a label that is only required since.
             whole.add(service_id)
         else:
-            plan_slot(situation, slot, plan)
+            plan_slot(context, slot, plan)
     plan.others.extend(whole)
 
 
-def _plan_replicated(s: Situation, plan: Plan) -> Iterator[None]:
+def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
     replicas = s.service.spec.mode.replicated.replicas
     by_number: dict[int, list[pb.Task]] = {}
     for task in s.view.tasks.find("service", s.service.id):
@@ -148,10 +148,10 @@ def _plan_replicated(s: Situation, plan: Plan) -> Iterator[None]:
     for number in new_numbers[:NEW_SLOTS_PER_PASS_MAX]:
         plan.edits.append(fill(s, number, "", by_number.get(number, [])))
     if len(new_numbers) > NEW_SLOTS_PER_PASS_MAX:
-        plan.look_again_at(s.now)
-    wanted = {*kept, *new_numbers}
+        plan.requeue_at(s.now)
+    desired = {*kept, *new_numbers}
     for number, tasks in by_number.items():
-        if number not in wanted:
+        if number not in desired:
             remove_all(s, tasks, plan)
             yield
 
@@ -162,7 +162,9 @@ def _plan_replicated(s: Situation, plan: Plan) -> Iterator[None]:
     yield from plan_rollout(s, list(kept.values()), plan)
 
 
-def _superfluous(s: Situation, slots: list[SlotTasks], count: int) -> Generator[None, None, list[SlotTasks]]:
+def _superfluous(
+    s: PlanContext, slots: list[SlotTasks], count: int
+) -> Generator[None, None, list[SlotTasks]]:
     """Slots to give up: first idle ones, then those on nodes with most of the tasks, then the highest."""
     if count <= 0:
         return []
@@ -189,16 +191,16 @@ def _superfluous(s: Situation, slots: list[SlotTasks], count: int) -> Generator[
 def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) -> None:
     for service in view.services:
         if mode_of(service) == "global":
-            s = Situation(view, service, now)
+            s = PlanContext(view, service, now)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
-            if any(is_wanted_up(task) and s.revision.is_outdated(task) for task in tasks):
+            if any(is_desired_up(task) and s.revision.is_outdated(task) for task in tasks):
                 # After a pause, the node takes part in updates again: all of the service is planned.
                 plan.others.append(service.id)
             elif slot := _slot_of_node(s, node_id, tasks, plan):
                 plan_slot(s, slot, plan)
 
 
-def _plan_global(s: Situation, plan: Plan) -> Iterator[None]:
+def _plan_global(s: PlanContext, plan: Plan) -> Iterator[None]:
     by_node: dict[str, list[pb.Task]] = {node.id: [] for node in s.view.nodes}
     for task in s.view.tasks.find("service", s.service.id):
         by_node.setdefault(task.node_id, []).append(task)
@@ -210,7 +212,7 @@ def _plan_global(s: Situation, plan: Plan) -> Iterator[None]:
     yield from plan_rollout(s, slots, plan)
 
 
-def _slot_of_node(s: Situation, node_id: str, tasks: list[pb.Task], plan: Plan) -> SlotTasks | None:
+def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan) -> SlotTasks | None:
     """The node's slot, if it takes part in updates; else plans all that it needs, and returns None."""
     node = s.view.nodes.get(node_id)
     if node is None:
@@ -218,11 +220,11 @@ def _slot_of_node(s: Situation, node_id: str, tasks: list[pb.Task], plan: Plan) 
         remove_all(s, tasks, plan)
         return None
     if not _may_run_on(s, node):
-        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_wanted_up(task))
+        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
         return None
     if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
         # What runs stays, what ended is not started again until the node takes new tasks.
-        plan.edits.extend(stop(t.id, s.now) for t in tasks if is_wanted_up(t) and not s.is_healthy(t))
+        plan.edits.extend(stop(t.id, s.now) for t in tasks if is_desired_up(t) and not s.is_healthy(t))
         return None
     slot = sort_slot(s, tasks) if tasks else None
     if slot is None or not (slot.current or slot.outdated or is_given_up(slot)):
@@ -231,7 +233,7 @@ def _slot_of_node(s: Situation, node_id: str, tasks: list[pb.Task], plan: Plan) 
     return slot
 
 
-def _may_run_on(s: Situation, node: pb.Node) -> bool:
+def _may_run_on(s: PlanContext, node: pb.Node) -> bool:
     return (
         node.status.state != pb.NODE_STATE_DOWN
         and not is_drained(node)

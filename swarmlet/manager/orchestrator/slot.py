@@ -15,10 +15,9 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import is_occupying, is_wanted_up
-from swarmlet.manager.orchestrator import exclusive_resources as sharing
-from swarmlet.manager.orchestrator import restart
-from swarmlet.manager.orchestrator.context import Situation, SlotTasks
+from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.manager.orchestrator import exclusive_resources, restart
+from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import goes_on, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
@@ -39,15 +38,15 @@ STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
 
 
-def plan_slot(s: Situation, slot: SlotTasks, plan: Plan) -> None:
+def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
     """Adds to `plan` what the slot needs, independently of other slots."""
-    wanted = [*slot.current, *slot.outdated]
-    if not wanted:
+    desired = [*slot.current, *slot.outdated]
+    if not desired:
         return
     new, old = pair_of(s, slot)
     if old is not None and not goes_on(s, old, new, plan):
         old = None
-    plan.edits.extend(stop(task.id, s.now) for task in wanted if task is not new and task is not old)
+    plan.edits.extend(stop(task.id, s.now) for task in desired if task is not new and task is not old)
     if not s.is_healthy(new):
         _follow(s, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
@@ -55,10 +54,10 @@ def plan_slot(s: Situation, slot: SlotTasks, plan: Plan) -> None:
 
 
 def _let_run_when_due(
-    s: Situation, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan
+    s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan
 ) -> None:
     if not restart.start_is_due(task, s.now):
-        plan.look_again_at(time_of(task.start_after))
+        plan.requeue_at(time_of(task.start_after))
         return
     leftovers = s.leftovers(data_of(task))
     before = [t for t in (*slot.tasks, *leftovers) if t.id != task.id and is_occupying(t)]
@@ -74,10 +73,10 @@ def _let_run_when_due(
     if until is None:
         plan.edits.append(let_run(task.id))
     else:
-        plan.look_again_at(until)
+        plan.requeue_at(until)
 
 
-def waits_until(s: Situation, task: pb.Task, predecessor: pb.Task) -> datetime | None:
+def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
     """How long, at least, `task` waits for a predecessor that is still being stopped; None: not at all."""
     is_near = predecessor.node_id == task.node_id
     if s.node_fit(predecessor) is NodeFit.LOST and not is_near:
@@ -95,11 +94,11 @@ def waits_until(s: Situation, task: pb.Task, predecessor: pb.Task) -> datetime |
         return until
     # Only the predecessor's node can say that it has made room, and no longer writes to a volume.
     needs_its_place = is_near and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
-    has_to_wait = needs_its_place or sharing.exclude_each_other(task, predecessor)
+    has_to_wait = needs_its_place or exclusive_resources.exclude_each_other(task, predecessor)
     return s.now + STOP_WAIT_MAX if has_to_wait else None
 
 
-def _may_be_beside(s: Situation, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
+def _may_be_beside(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
     """Whether the slot has run two tasks already, because one was to start first, or a node was lost."""
     if stopping.service_id != task.service_id or stopping.id == task.takes_place_of:
         return False
@@ -107,10 +106,10 @@ def _may_be_beside(s: Situation, task: pb.Task, stopping: pb.Task, slot: SlotTas
         return False
     later = (other for other in slot.tasks if age_order(other) > age_order(stopping))
     has_had_company = any(other.HasField("running_since") for other in later)
-    return has_had_company and not sharing.exclude_each_other(task, stopping)
+    return has_had_company and not exclusive_resources.exclude_each_other(task, stopping)
 
 
-def _follow(s: Situation, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan) -> None:
+def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan) -> None:
     """Replaces the slot's task, which has ended or cannot stay on its node, if another one may follow.
 
     `beside` is the task that it was to take over from.
@@ -127,7 +126,7 @@ def _follow(s: Situation, ended: pb.Task, beside: pb.Task | None, slot: SlotTask
     is_due = restart.start_is_due(ended, s.now)
     if not is_due and not lost_its_node:
         # It failed while it was being prepared: the rest of its delay keeps the slot from restarting at once.
-        plan.look_again_at(time_of(ended.start_after))
+        plan.requeue_at(time_of(ended.start_after))
         return
     if not restart.may_follow(ended, slot.tasks):
         plan.edits.append(stop(ended.id, s.now))
@@ -157,7 +156,7 @@ def _follow(s: Situation, ended: pb.Task, beside: pb.Task | None, slot: SlotTask
 @edit
 def replace(
     tx: Transaction,
-    s: Situation,
+    s: PlanContext,
     old: pb.Task,
     *,
     start_after: datetime | None = None,
@@ -172,20 +171,20 @@ def replace(
     the moment. `waits_for` is the id of the task that has to stop before it starts: see
     `Task.takes_place_of`.
     """
-    present = tx.get(pb.Task, old.id)
+    current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
-    if service is None or present is None:
+    if service is None or current is None:
         return
-    if is_wanted_up(old):
-        if not is_wanted_up(present) or tx.fills(slot_key(present)):
+    if is_desired_up(old):
+        if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
         if stop_old:
-            shut_down(tx, present, pb.TASK_STATE_SHUTDOWN, s.now)
+            shut_down(tx, current, pb.TASK_STATE_SHUTDOWN, s.now)
     elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
         return
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
     slot = [task for task in known if task is not None]
-    if sum(map(is_wanted_up, slot)) > 1:
+    if sum(map(is_desired_up, slot)) > 1:
         # Another plan has created its successor already.
         return
     task = new_task(
@@ -196,8 +195,8 @@ def replace(
         has_to_wait=start_after is not None or any(map(is_occupying, slot)),
         start_after=start_after,
         restarts=restarts,
-        like=present if keep_revision else None,
-        run=present.job_iteration.index if present.HasField("job_iteration") else None,
+        like=current if keep_revision else None,
+        run=current.job_iteration.index if current.HasField("job_iteration") else None,
         now=s.now,
     )
     task.takes_place_of = waits_for
@@ -207,7 +206,7 @@ def replace(
 @edit
 def fill(
     tx: Transaction,
-    s: Situation,
+    s: PlanContext,
     number: int,
     node_id: str,
     tasks: Sequence[pb.Task],

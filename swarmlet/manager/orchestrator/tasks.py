@@ -16,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
-from swarmlet.api.taskstate import MISPLACED, is_terminal, is_wanted_up
+from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
@@ -227,14 +227,14 @@ def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> b
     """Whether no task of the slot is wanted up, nor about to be made by this transaction."""
     key = slot_key(pb.Task(service_id=service_id, slot=slot, node_id=node_id))
     # Several keys of one round may plan the same task.
-    return not tx.fills(key) and not any(is_wanted_up(task) for task in tx.view.tasks.find("slot", key))
+    return not tx.fills(key) and not any(is_desired_up(task) for task in tx.view.tasks.find("slot", key))
 
 
 def unchanged_service(tx: Transaction, planned: pb.Service) -> pb.Service | None:
     """The service, unless its spec or status has changed since it was planned."""
-    present = tx.get(pb.Service, planned.id)
-    if present is None or present.spec != planned.spec:
+    current = tx.get(pb.Service, planned.id)
+    if current is None or current.spec != planned.spec:
         return None
-    if present.update_status != planned.update_status or present.job_status != planned.job_status:
+    if current.update_status != planned.update_status or current.job_status != planned.job_status:
         return None
-    return present
+    return current

@@ -16,7 +16,7 @@ from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.manager.scheduler.generic import wanted_by
-from swarmlet.manager.scheduler.node_set import NodeAccount, host_ports
+from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
 _STANDINGS = {
@@ -28,14 +28,14 @@ _ARCHITECTURE_SYNONYMS = {"x86_64": "amd64", "aarch64": "arm64"}
 
 NOT_YET, NO_NETWORK, NO_NODES, VOLUME = "not_yet", "network", "no_nodes", "volume"
 
-Check = Callable[[NodeAccount], Collection[str]]
+Check = Callable[[NodeInfo], Collection[str]]
 """What a node lacks for one task, as the task's message names it; nothing if it can run the task."""
 
 
 def _ready(_: pb.Task) -> Check:
     """The node is up and takes new tasks."""
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         if account.is_ready:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
@@ -63,7 +63,7 @@ def _plugins(task: pb.Task) -> Check | None:
     needed |= {("Log", task.spec.log_driver.name)}
     needed -= _WITHOUT_PLUGIN
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         plugins = account.node.description.engine.plugins
         # An engine that lists no plugins of a type may have any of that type.
         types = {plugin.type for plugin in plugins}
@@ -84,7 +84,7 @@ def _overlays(task: pb.Task) -> Check | None:
         for each in task.networks_attachments
     )
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         reason = account.node.description.engine.without_overlays
         return [reason] if reason else ()
 
@@ -94,7 +94,7 @@ def _overlays(task: pb.Task) -> Check | None:
 def _encryption(task: pb.Task) -> Check | None:
     """A container's node can encrypt the traffic on networks that ask for it."""
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         reason = account.node.description.engine.without_encryption
         if not networks.is_attached(account.node):
             reason = reason or networks.UNENCRYPTED_TASKS
@@ -113,7 +113,7 @@ def _constraints(task: pb.Task) -> Check | None:
             # Satisfied by no node.
             constraints[expression] = None
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         return [text for text, c in constraints.items() if c is None or not c.matches(account.node)]
 
     return check if constraints else None
@@ -127,7 +127,7 @@ def _platform(task: pb.Task) -> Check | None:
 
     platforms = [normal(platform) for platform in task.spec.placement.platforms]
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         has_os, has_architecture = normal(account.node.description.platform)
         if any(os in ("", has_os) and cpu in ("", has_architecture) for os, cpu in platforms):
             return ()
@@ -141,7 +141,7 @@ def _resources(task: pb.Task) -> Check | None:
     reserved = task.spec.resources.reservations
     nano_cpus, memory_bytes, generic = reserved.nano_cpus, reserved.memory_bytes, wanted_by(task)
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         missing = []
         if nano_cpus > max(account.nano_cpus, 0):
             missing.append(f"{nano_cpus / 10**9:g} CPU")
@@ -159,7 +159,7 @@ def _host_ports(task: pb.Task) -> Check | None:
     """No other task on the node publishes the same port of the same address in host mode."""
     ports = list(host_ports(task))
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         taken = (port for port, address in ports if account.publishes(port, address))
         return [f"{number}/{word_of(pb.PortProtocol, protocol)}" for protocol, number in taken]
 
@@ -170,7 +170,7 @@ def _max_replicas(task: pb.Task) -> Check | None:
     """The node has fewer tasks of the service than may be on one node."""
     limit = task.spec.placement.max_replicas
 
-    def check(account: NodeAccount) -> Collection[str]:
+    def check(account: NodeInfo) -> Collection[str]:
         return () if account.tasks_by_service[task.service_id] < limit else [f"at most {limit}"]
 
     return check if limit else None
@@ -218,7 +218,7 @@ class Pipeline:
         self._refused: Counter[str] = Counter()
         self._lacking: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
-    def passes(self, account: NodeAccount) -> bool:
+    def passes(self, account: NodeInfo) -> bool:
         for reason, check in self._checks:
             if lacking := check(account):
                 self._refused[reason] += 1
@@ -226,7 +226,7 @@ class Pipeline:
                 return False
         return True
 
-    def obstacle(self, account: NodeAccount) -> str:
+    def obstacle(self, account: NodeInfo) -> str:
         """Why this node cannot run the task; empty if it can."""
         for reason, check in self._checks:
             if lacking := ", ".join(check(account)):

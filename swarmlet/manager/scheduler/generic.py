@@ -1,6 +1,6 @@
 """Generic resources: things that a node offers by name or by number, such as GPUs.
 
-Used by the ledger. A reservation is always a number; a task is given that many of the node's names, or the
+Used by the node set. A reservation is always a number; a task is given that many of the node's names, or the
 number itself if the node has no names, as SwarmKit does it (api/genericresource).
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from swarmlet.api import pb
 
 
-class Stock:
+class ResourcePool:
     """What one node has, and what of it is in use."""
 
     def __init__(self, resources: Iterable[pb.GenericResource]) -> None:
@@ -36,10 +36,10 @@ class Stock:
     def has(self, kind: str, amount: int) -> bool:
         return self._amounts.get(kind, 0) >= amount or len(self._free_names(kind)) >= amount
 
-    def choose(self, wanted: Counter[str]) -> list[pb.GenericResource]:
+    def choose(self, desired: Counter[str]) -> list[pb.GenericResource]:
         """The resources for a task; call it only if `has` returns True for each kind."""
         chosen: list[pb.GenericResource] = []
-        for kind, amount in wanted.items():
+        for kind, amount in desired.items():
             if kind in self._names:
                 names = self._free_names(kind)[:amount]
                 chosen.extend(
@@ -56,10 +56,10 @@ class Stock:
 
 def wanted_by(task: pb.Task) -> Counter[str]:
     """How much of each kind the task reserves."""
-    wanted: Counter[str] = Counter()
+    desired: Counter[str] = Counter()
     for resource in task.spec.resources.reservations.generic_resources:
         if resource.HasField("named"):
-            wanted[resource.named.kind] += 1
+            desired[resource.named.kind] += 1
         elif resource.discrete.value:
-            wanted[resource.discrete.kind] += resource.discrete.value
-    return wanted
+            desired[resource.discrete.kind] += resource.discrete.value
+    return desired

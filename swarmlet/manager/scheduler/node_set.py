@@ -18,7 +18,7 @@ from swarmlet.api import pb
 from swarmlet.api.departure import restart_grace_seconds
 from swarmlet.api.taskstate import is_occupying, is_to_run
 from swarmlet.manager.orchestrator.tasks import ended_at, takes_tasks
-from swarmlet.manager.scheduler.generic import Stock, wanted_by
+from swarmlet.manager.scheduler.generic import ResourcePool, wanted_by
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
@@ -28,7 +28,7 @@ _ALL_ADDRESSES = ("", "0.0.0.0", "::")
 _Revision = tuple[str, int]
 
 
-class NodeAccount:
+class NodeInfo:
     """One node as the filters see it; `give` books a task that this pass places there."""
 
     def __init__(self, node: pb.Node, tasks: Iterable[pb.Task]) -> None:
@@ -38,7 +38,7 @@ class NodeAccount:
         resources = node.description.resources
         self.nano_cpus = resources.nano_cpus
         self.memory_bytes = resources.memory_bytes
-        self.generic = Stock(resources.generic_resources)
+        self.generic = ResourcePool(resources.generic_resources)
         self._host_ports: defaultdict[HostPort, Counter[str]] = defaultdict(Counter)
         self.tasks_by_service: Counter[str] = Counter()
         self.tasks = 0
@@ -49,14 +49,14 @@ class NodeAccount:
             elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
                 self._failures.setdefault(_revision(task), []).append(ended_at(task))
 
-    def give(self, task: pb.Task, *, takes_place_of: str = "") -> Booking:
+    def give(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
         """Books what the task would use here, so that no other task gets it."""
-        booking = Booking(self, task, self.generic.choose(wanted_by(task)), takes_place_of)
-        self._book(task, booking.generic, 1)
-        return booking
+        reservation = Reservation(self, task, self.generic.choose(wanted_by(task)), takes_place_of)
+        self._book(task, reservation.generic, 1)
+        return reservation
 
-    def take_back(self, booking: Booking) -> None:
-        self._book(booking.task, booking.generic, -1)
+    def take_back(self, reservation: Reservation) -> None:
+        self._book(reservation.task, reservation.generic, -1)
 
     @contextmanager
     def without(self, tasks: Iterable[pb.Task]) -> Iterator[None]:
@@ -92,10 +92,10 @@ class NodeAccount:
 
 
 @dataclass(frozen=True)
-class Booking:
+class Reservation:
     """A task on the node that a pass has chosen for it, and the generic resources that it gets there."""
 
-    account: NodeAccount
+    account: NodeInfo
     task: pb.Task
     generic: list[pb.GenericResource]
     takes_place_of: str
@@ -114,21 +114,21 @@ def _revision(task: pb.Task) -> _Revision:
     return (task.service_id, task.spec_version.index)
 
 
-class Ledger:
+class NodeSet:
     """The accounts of all nodes, remembered from one pass to the next."""
 
     def __init__(self) -> None:
         self._revisions: dict[str, int] = {}
-        self.accounts: dict[str, NodeAccount] = {}
+        self.accounts: dict[str, NodeInfo] = {}
         """Every node's, by id."""
-        self.booked: list[Booking] = []
+        self.booked: list[Reservation] = []
         """What the current pass has added to accounts; some of it may not be committed."""
 
     def refresh(self, view: Tables) -> Iterator[None]:
         """Brings the accounts up to date for a new pass, one after the other."""
         while self.booked:
-            booking = self.booked.pop()
-            booking.account.take_back(booking)
+            reservation = self.booked.pop()
+            reservation.account.take_back(reservation)
             yield
         nodes = list(view.nodes)
         for node_id in self.accounts.keys() - {node.id for node in nodes}:
@@ -137,6 +137,6 @@ class Ledger:
             revision = view.tasks.revision("node", node.id)
             known = self.accounts.get(node.id)
             if known is None or known.node is not node or self._revisions[node.id] != revision:
-                self.accounts[node.id] = NodeAccount(node, view.tasks.find("node", node.id))
+                self.accounts[node.id] = NodeInfo(node, view.tasks.find("node", node.id))
                 self._revisions[node.id] = revision
                 yield

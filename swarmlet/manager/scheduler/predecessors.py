@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_occupying, is_to_run, is_wanted_up
+from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
 from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.tasks import age_order
@@ -21,7 +21,7 @@ def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
         old = view.tasks.get(task.takes_place_of)
         return old if old is not None and is_occupying(old) else None
     others = (other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id)
-    return next((other for other in others if is_occupying(other) and is_wanted_up(other)), None)
+    return next((other for other in others if is_occupying(other) and is_desired_up(other)), None)
 
 
 def replaced_on_nodes(view: Tables, tasks: Iterable[pb.Task]) -> Counter[str]:

@@ -17,12 +17,12 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
-from swarmlet.api.taskstate import is_running, is_wanted_up
+from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import Ledger
+from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -30,7 +30,7 @@ from swarmlet.store.volumes import claimed_keys
 from swarmlet.store.watch import Change
 
 ALL = "all"
-LOOK_EVERY = timedelta(minutes=1)
+POLL_INTERVAL = timedelta(minutes=1)
 """How often a cluster that is rebalanced automatically is looked through."""
 PAUSE = timedelta(seconds=5)
 """Between two moves of one service."""
@@ -45,7 +45,7 @@ class Rebalancer:
     name = "rebalancer"
 
     def __init__(self) -> None:
-        self._ledger = Ledger()
+        self._node_set = NodeSet()
 
     def keys(self, change: Change) -> Iterable[Key]:
         match change.current:
@@ -67,27 +67,27 @@ class Rebalancer:
         if key == ALL:
             if not _is_rebalanced(view):
                 return Plan()
-            return Plan(look_again=now + LOOK_EVERY, others=[service.id for service in view.services])
+            return Plan(requeue=now + POLL_INTERVAL, others=[service.id for service in view.services])
         service = view.services.get(str(key))
         if service is None or not (service.HasField("rebalance_asked") or _is_rebalanced(view)):
             return Plan()
         if mode_of(service) != "replicated" or service.update_status.state in (*UPDATING, *PAUSED):
             return Plan()
-        tasks = [task for task in view.tasks.find("service", service.id) if is_wanted_up(task)]
+        tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
         if not all(map(is_running, tasks)) or len(tasks) != service.spec.mode.replicated.replicas:
             moving = (task for task in tasks if task.moves_from and not is_running(task))
             overdue = [stop(t.id, now) for t in moving if now - time_of(t.created_at) > MOVE_TIME_MAX]
-            return Plan([*overdue, _end(service)] if overdue else [], look_again=now + PAUSE)
+            return Plan([*overdue, _end(service)] if overdue else [], requeue=now + PAUSE)
         last_move = max((time_of(task.running_since) for task in tasks if task.moves_from), default=None)
         is_soon = last_move is not None and now - PAUSE < last_move <= now
         if is_soon or view.tasks.count("moving", True) >= MOVES_MAX:
-            return Plan(look_again=now + PAUSE)
+            return Plan(requeue=now + PAUSE)
         return Plan(gradual=self._move_one(view, service, tasks, now))
 
     def _move_one(
         self, view: Tables, service: pb.Service, tasks: list[pb.Task], now: datetime
     ) -> Iterator[Edit | None]:
-        yield from self._ledger.refresh(view)
+        yield from self._node_set.refresh(view)
         # Its volume would stay behind.
         stays = any(task.spec.placement.sticky_volumes or claimed_keys(view, task) for task in tasks)
         task = None if stays else (yield from self._misplaced(service, tasks, now))
@@ -100,7 +100,7 @@ class Rebalancer:
         self, service: pb.Service, tasks: list[pb.Task], now: datetime
     ) -> Generator[None, None, pb.Task | None]:
         """The task that should move to another node, if there is one."""
-        accounts = self._ledger.accounts
+        accounts = self._node_set.accounts
         tasks = [task for task in tasks if task.node_id in accounts]
         if not tasks:
             return None
@@ -150,7 +150,7 @@ def _move(tx: Transaction, planned: pb.Task, now: datetime) -> None:
     if task is None or service is None or not is_running(task) or service.update_status.state in UPDATING:
         return
     others = (other for other in tx.view.tasks.find("slot", slot_key(task)) if other.id != task.id)
-    if tx.fills(slot_key(task)) or any(is_wanted_up(other) for other in others):
+    if tx.fills(slot_key(task)) or any(is_desired_up(other) for other in others):
         return
     successor = new_task(tx, service, slot=task.slot, has_to_wait=True, now=now)
     successor.moves_from = task.id

@@ -13,13 +13,13 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
-from swarmlet.api.taskstate import is_occupying, is_wanted_up
+from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
-from swarmlet.manager.scheduler.node_set import Booking, Ledger, NodeAccount
+from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     home_of,
@@ -43,7 +43,7 @@ class Scheduler:
     name = "scheduler"
 
     def __init__(self) -> None:
-        self._ledger = Ledger()
+        self._node_set = NodeSet()
 
     def keys(self, change: Change) -> Iterable[Key]:
         value = change.current
@@ -64,16 +64,16 @@ class Scheduler:
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
         plan = Plan()
-        waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_wanted_up(t)]
+        waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(t)]
         if waiting:
-            plan.gradual = _place_all(_Pass(view, self._ledger, Bindings(view), plan, now), waiting)
+            plan.gradual = _place_all(_Pass(view, self._node_set, Bindings(view), plan, now), waiting)
         return plan
 
 
 @dataclass(frozen=True)
 class _Pass:
     view: Tables
-    ledger: Ledger
+    node_set: NodeSet
     bindings: Bindings
     plan: Plan
     now: datetime
@@ -83,13 +83,13 @@ class _Pass:
         until = time_of(task.created_at) + duration
         if is_over(until, duration, self.now):
             return False
-        self.plan.look_again_at(until)
+        self.plan.requeue_at(until)
         return True
 
 
 def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     """Changes to the nodes between two steps only make room, or are noticed by the edits."""
-    yield from p.ledger.refresh(p.view)
+    yield from p.node_set.refresh(p.view)
     for group in _alike(waiting):
         others = []
         for task in group:
@@ -126,20 +126,20 @@ def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     if binding.is_new and p.waits(task, INVENTORY_DELAY):
         return True
     if binding.problem:
-        yield from _say(p, task, (binding.problem, VOLUME))
+        yield from _set_pending_reason(p, task, (binding.problem, VOLUME))
         return True
     sticky_id = "" if binding.keys else home_of(p.view, task)
-    home = p.ledger.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
+    home = p.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
     obstacle = "the node was removed"
     if home is not None:
         obstacle = Pipeline(task).obstacle(home)
-        if booking := _in_place(p.view, task, p.ledger, home.node.id) if obstacle else home.give(task):
-            yield _book(p, booking, binding)
+        if reservation := _in_place(p.view, task, p.node_set, home.node.id) if obstacle else home.give(task):
+            yield _book(p, reservation, binding)
             return True
-        if _will_have_room(p.view, task, home):
+        if _will_have_capacity(p.view, task, home):
             return True
     if binding.node_id:
-        yield from _say(p, task, (f"{binding.waiting} ({obstacle})", VOLUME))
+        yield from _set_pending_reason(p, task, (f"{binding.waiting} ({obstacle})", VOLUME))
         return True
     if home is None or not sticky_id or home.is_ready:
         return False
@@ -151,11 +151,11 @@ def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
         f"waits for {p.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "
         f"({obstacle}); after {format_duration(wait_ns)} it starts elsewhere without its data"
     )
-    yield from _say(p, task, (waiting, VOLUME))
+    yield from _set_pending_reason(p, task, (waiting, VOLUME))
     return True
 
 
-def _will_have_room(view: Tables, task: pb.Task, home: NodeAccount) -> bool:
+def _will_have_capacity(view: Tables, task: pb.Task, home: NodeInfo) -> bool:
     """Whether only its slot's earlier tasks keep the task from its home, and one of them is being stopped.
 
     When that has ended, the waiting tasks are planned again.
@@ -163,15 +163,15 @@ def _will_have_room(view: Tables, task: pb.Task, home: NodeAccount) -> bool:
     slot = view.tasks.find("slot", slot_key(task))
     earlier = [t for t in slot if t.id != task.id and t.node_id == home.node.id and is_occupying(t)]
     with home.without(earlier):
-        return not all(map(is_wanted_up, earlier)) and Pipeline(task).passes(home)
+        return not all(map(is_desired_up, earlier)) and Pipeline(task).passes(home)
 
 
-def _in_place(view: Tables, task: pb.Task, ledger: Ledger, node_id: str = "") -> Booking | None:
+def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "") -> Reservation | None:
     """Books the task on its predecessor's node, in the predecessor's place; with `node_id`, only there."""
     old = predecessor_of(view, task)
     if old is None or task.moves_from or (node_id or task.node_id or old.node_id) != old.node_id:
         return None
-    account = ledger.accounts.get(old.node_id)
+    account = node_set.accounts.get(old.node_id)
     if account is None:
         return None
     with account.without([old]):
@@ -181,7 +181,7 @@ def _in_place(view: Tables, task: pb.Task, ledger: Ledger, node_id: str = "") ->
 def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     if not group:
         return
-    accounts = p.ledger.accounts
+    accounts = p.node_set.accounts
     preassigned = group[0].node_id
     if preassigned and preassigned not in accounts:
         # The orchestrator stops it when it learns that the node is gone.
@@ -199,46 +199,48 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
         if binding.node_id or binding.problem:
             # A task before it has just claimed the volume, which has the waiting tasks planned again.
             continue
-        booking = tree.take(task, pipeline) or _in_place(p.view, task, p.ledger)
-        if booking is not None:
-            yield _book(p, booking, binding)
+        reservation = tree.take(task, pipeline) or _in_place(p.view, task, p.node_set)
+        if reservation is not None:
+            yield _book(p, reservation, binding)
         elif taken and not candidates:
-            yield from _say(p, task, ("no suitable node (each has the volume of another replica)", VOLUME))
+            yield from _set_pending_reason(
+                p, task, ("no suitable node (each has the volume of another replica)", VOLUME)
+            )
         else:
-            yield from _say(p, task, pipeline.explain())
+            yield from _set_pending_reason(p, task, pipeline.explain())
 
 
-def _say(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterator[Edit]:
+def _set_pending_reason(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterator[Edit]:
     if (task.status.err, task.status.pending_reason) != why:
         yield _explain(task, why, p.now)
 
 
-def _book(p: _Pass, booking: Booking, binding: Binding) -> Edit:
-    """Notes the booking in the ledger, and returns the edit that assigns the task."""
-    node_id = booking.account.node.id
-    p.ledger.booked.append(booking)
+def _book(p: _Pass, reservation: Reservation, binding: Binding) -> Edit:
+    """Notes the booking in the node set, and returns the edit that assigns the task."""
+    node_id = reservation.account.node.id
+    p.node_set.booked.append(reservation)
     p.bindings.plan(binding, node_id)
-    stops_first = booking.takes_place_of or has_to_stop_first(p.view, booking.task, node_id)
-    home_id = "" if binding.keys else home_of(p.view, booking.task)
+    stops_first = reservation.takes_place_of or has_to_stop_first(p.view, reservation.task, node_id)
+    home_id = "" if binding.keys else home_of(p.view, reservation.task)
     left_on = p.view.hostname(home_id) if home_id not in ("", node_id) else ""
-    return _assign(booking, stops_first, binding.keys, left_on, p.now)
+    return _assign(reservation, stops_first, binding.keys, left_on, p.now)
 
 
 @edit
 def _assign(
     tx: Transaction,
-    booking: Booking,
+    reservation: Reservation,
     takes_place_of: str,
     volumes: list[VolumeKey],
     left_volumes_on: str,
     now: datetime,
 ) -> None:
-    node = booking.account.node
-    task = tx.get(pb.Task, booking.task.id)
-    if task is None or task.status.state != pb.TASK_STATE_PENDING or not is_wanted_up(task):
+    node = reservation.account.node
+    task = tx.get(pb.Task, reservation.task.id)
+    if task is None or task.status.state != pb.TASK_STATE_PENDING or not is_desired_up(task):
         return
-    present = tx.get(pb.Node, node.id)
-    if present is None or present.version != node.version:
+    current = tx.get(pb.Node, node.id)
+    if current is None or current.version != node.version:
         # The node may not fit any more. Its change has the waiting tasks planned again.
         return
     # A claim that was made since the plan counts too.
@@ -248,9 +250,9 @@ def _assign(
         changed.node_id = node.id
         changed.left_volumes_on = left_volumes_on
         changed.takes_place_of = takes_place_of
-        changed.assigned_generic_resources.extend(booking.generic)
+        changed.assigned_generic_resources.extend(reservation.generic)
         changed.status.state = pb.TASK_STATE_ASSIGNED
-        changed.status.message = CONFIRMED_MESSAGE if booking.task.node_id else ASSIGNED_MESSAGE
+        changed.status.message = CONFIRMED_MESSAGE if reservation.task.node_id else ASSIGNED_MESSAGE
         changed.status.ClearField("err")
         changed.status.ClearField("pending_reason")
         changed.status.timestamp.FromDatetime(now)

@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.volumes import volume_names
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import Booking, NodeAccount
+from swarmlet.manager.scheduler.node_set import NodeInfo, Reservation
 
 _ANY_NODE = pb.Node()
 
@@ -34,7 +34,7 @@ class Branch:
     def __init__(
         self,
         task: pb.Task,
-        accounts: Iterable[NodeAccount],
+        accounts: Iterable[NodeInfo],
         preferences: list[str],
         replaced: Mapping[str, int],
     ) -> None:
@@ -45,14 +45,14 @@ class Branch:
         self._task = task
         self._service_id = task.service_id
         self._children: list[Branch] = []
-        self._heap: list[tuple[_Rank, NodeAccount]] = []
+        self._heap: list[tuple[_Rank, NodeInfo]] = []
         self._failures: dict[str, int] = {}
         self._accounts = list(accounts)
         self._replaced = replaced
         self.tasks = 0
         """Of the service; only counted if there are other branches."""
         if preferences:
-            groups: dict[str, list[NodeAccount]] = {}
+            groups: dict[str, list[NodeInfo]] = {}
             for account in self._accounts:
                 groups.setdefault(node_fact(account.node, preferences[0]) or "", []).append(account)
             self._accounts = []
@@ -73,26 +73,26 @@ class Branch:
                 yield
         heapq.heapify(self._heap)
 
-    def take(self, task: pb.Task, pipeline: Pipeline) -> Booking | None:
+    def take(self, task: pb.Task, pipeline: Pipeline) -> Reservation | None:
         """The best node that still passes, with the task booked on it; None when there is none."""
         for child in sorted(self._children, key=lambda child: (child._has_only_full_nodes(), child.tasks)):
-            booking = child.take(task, pipeline)
-            if booking is not None:
+            reservation = child.take(task, pipeline)
+            if reservation is not None:
                 self.tasks += 1
-                return booking
+                return reservation
         if not self._heap:
             return None
         account = self._heap[0][1]
-        booking = account.give(task)
+        reservation = account.give(task)
         self.tasks += 1
         if pipeline.passes(account):
             heapq.heapreplace(self._heap, (self._rank(account), account))
         else:
             # It has no room for another one, and gets none within this pass.
             heapq.heappop(self._heap)
-        return booking
+        return reservation
 
-    def _rank(self, account: NodeAccount) -> _Rank:
+    def _rank(self, account: NodeInfo) -> _Rank:
         return (
             self._failures[account.node.id],
             self._is_nearly_full(account.node),
@@ -113,7 +113,7 @@ class Branch:
             return all(child._has_only_full_nodes() for child in self._children)
         return not self._heap or self._is_nearly_full(self._heap[0][1].node)
 
-    def _own_tasks(self, account: NodeAccount) -> int:
+    def _own_tasks(self, account: NodeInfo) -> int:
         count = account.tasks_by_service.get(self._service_id, 0)
         return count - self._replaced.get(account.node.id, 0)
 

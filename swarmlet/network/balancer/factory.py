@@ -26,7 +26,7 @@ from swarmlet.network.netlink.ipvs import has_settings
 from swarmlet.network.virtual_services import Balancer, DualStack
 
 AUTO = "auto"
-_MODPROBE_SECONDS_MAX = 30.0
+_MODPROBE_TIMEOUT_SECONDS = 30.0
 
 log = structlog.get_logger(__name__)
 
@@ -82,6 +82,6 @@ def _try_ipvs() -> Balancer:
         # Unlike the other modules, the kernel does not load this one by itself. A failure shows below.
         with suppress(OSError, subprocess.TimeoutExpired):
             subprocess.run(
-                ["modprobe", "ip_vs"], capture_output=True, check=False, timeout=_MODPROBE_SECONDS_MAX
+                ["modprobe", "ip_vs"], capture_output=True, check=False, timeout=_MODPROBE_TIMEOUT_SECONDS
             )
     return IpvsBalancer()

@@ -29,8 +29,8 @@ from pyroute2 import IPRoute
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.iptables import Iptables, Rules
-from swarmlet.network.netlink import conntrack as flows
-from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import conntrack
+from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
 from swarmlet.network.netlink.ipvs import MASQUERADE, SCHEDULER, IpvsSocket, Listed, changes_of
@@ -77,7 +77,7 @@ class IpvsBalancer:
         self._services: dict[Address, VirtualService] | None = None
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
-        wanted = {service.address: service for service in services}
+        desired = {service.address: service for service in services}
         known = self._services or {}
         repaired = 0
         if verify and self._services is not None:
@@ -85,9 +85,9 @@ class IpvsBalancer:
             if repaired:
                 log.warning("repairing service addresses", balancer=self.name, services=repaired)
         if self._services is None or repaired:
-            self._write_all(wanted)
+            self._write_all(desired)
         else:
-            self._write_difference(known, wanted)
+            self._write_difference(known, desired)
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
@@ -102,43 +102,43 @@ class IpvsBalancer:
         self._marks.remove()
         _write_routes({})
         with IpvsSocket() as ipvs:
-            ipvs.run(ipvsnetlink.delete_service(mark) for mark in _ours(known, left))
+            ipvs.run(ipvs_netlink.delete_service(mark) for mark in _ours(known, left))
 
     def close(self) -> None:
         """Nothing stays open: every call has a socket of its own."""
 
     # ---- writing
 
-    def _write_all(self, wanted: Mapping[Address, VirtualService]) -> None:
+    def _write_all(self, desired: Mapping[Address, VirtualService]) -> None:
         marked = self._marks.present()
-        ours = _ours(wanted, self._services or {}, marked or {})
+        ours = _ours(desired, self._services or {}, marked or {})
         self._services = None
         with IpvsSocket() as ipvs:
             ipvs.write_settings()
-        _write_routes(_own(wanted))
+        _write_routes(_own(desired))
         if marked is None:
             self._marks.make()
-        self._write(ours, marked or {}, wanted)
+        self._write(ours, marked or {}, desired)
         self._iptables.settle(_RULES)
-        self._services = dict(wanted)
+        self._services = dict(desired)
 
     def _write_difference(
-        self, known: Mapping[Address, VirtualService], wanted: Mapping[Address, VirtualService]
+        self, known: Mapping[Address, VirtualService], desired: Mapping[Address, VirtualService]
     ) -> None:
-        different = [vip for vip in known.keys() | wanted.keys() if known.get(vip) != wanted.get(vip)]
+        different = [vip for vip in known.keys() | desired.keys() if known.get(vip) != desired.get(vip)]
         if not different:
             return
         before = {vip: known[vip] for vip in different if vip in known}
-        after = {vip: wanted[vip] for vip in different if vip in wanted}
+        after = {vip: desired[vip] for vip in different if vip in desired}
         try:
             if any(_in_routes(before.get(vip)) != _in_routes(after.get(vip)) for vip in different):
-                _write_routes(_own(wanted))
+                _write_routes(_own(desired))
             self._write(_expected(before), _marked(before), after)
         except BalancerFailed:
             # The kernel no longer has what was last written: start over from what it has.
-            self._write_all(wanted)
+            self._write_all(desired)
         else:
-            self._services = dict(wanted)
+            self._services = dict(desired)
 
     def _write(
         self, before: Kernel, marked: Mapping[Address, int], services: Mapping[Address, VirtualService]
@@ -149,13 +149,13 @@ class IpvsBalancer:
         with IpvsSocket() as ipvs:
             ipvs.run(command for mark in after for command in changes_of(mark, before.get(mark), after[mark]))
             self._marks.change(marked.keys() - marks.keys(), new_marks)
-            ipvs.run(ipvsnetlink.delete_service(mark) for mark in before.keys() - after.keys())
+            ipvs.run(ipvs_netlink.delete_service(mark) for mark in before.keys() - after.keys())
         gone: dict[Address, set[Address]] = {}
         for mark, listed in before.items():
             left = listed.backends.keys() - after.get(mark, Listed()).backends.keys()
             if left:
                 gone[IPv4Address(mark)] = {address for address, _ in left}
-        flows.forget(gone)
+        conntrack.forget(gone)
 
     # ---- comparing with the kernel
 
@@ -166,19 +166,19 @@ class IpvsBalancer:
         if not settled or self._iptables.differing():
             return set(known) or {IPv4Address(0)}
         named = set()
-        for intended, found in (
+        for desired, found in (
             (_marked(known), self._marks.present() or {}),
             (_own(known), present_routes()),
         ):
-            named |= {vip for vip in intended.keys() | found.keys() if intended.get(vip) != found.get(vip)}
-        expected, listed = _expected(known), ipvsnetlink.services()
+            named |= {vip for vip in desired.keys() | found.keys() if desired.get(vip) != found.get(vip)}
+        expected, listed = _expected(known), ipvs_netlink.services()
         return named | {IPv4Address(mark) for mark in expected if listed.get(mark) != expected[mark]}
 
 
 def has_ipvs_rules() -> bool:
     """Whether this balancer has worked in the calling thread's namespace."""
     try:
-        return ipvsnetlink.has_settings() and IpSet(CHAIN, ADDRESSES).present() is not None
+        return ipvs_netlink.has_settings() and IpSet(CHAIN, ADDRESSES).present() is not None
     except FailedPrecondition:
         return False
 
@@ -186,7 +186,7 @@ def has_ipvs_rules() -> bool:
 def _ours(*vips: Collection[Address]) -> Kernel:
     """The services that the kernel has for these virtual IPs."""
     marks = {int(vip) for some in vips for vip in some}
-    found = ipvsnetlink.services()
+    found = ipvs_netlink.services()
     return {mark: found[mark] for mark in marks if mark in found}
 
 
@@ -225,14 +225,14 @@ def present_routes() -> dict[Address, Address]:
         return _routes(kernel)
 
 
-def _write_routes(wanted: Mapping[Address, Address]) -> None:
+def _write_routes(desired: Mapping[Address, Address]) -> None:
     """Makes these routes, and no others. Raises BalancerFailed."""
     with netlink("a container's route to its own service") as kernel:
-        present = _routes(kernel)
-        for vip in present.keys() - wanted.keys():
-            kernel.route("del", **_route(vip, present[vip]))
-        for vip, source in wanted.items():
-            if present.get(vip) != source:
+        current = _routes(kernel)
+        for vip in current.keys() - desired.keys():
+            kernel.route("del", **_route(vip, current[vip]))
+        for vip, source in desired.items():
+            if current.get(vip) != source:
                 kernel.route("replace", **_route(vip, source))
 
 

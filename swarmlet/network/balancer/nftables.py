@@ -23,7 +23,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.nft_elements import is_led_to
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
-from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import conntrack
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, DualStack, VirtualService
 
@@ -98,28 +98,28 @@ class NftablesOfFamily:
         if not services and not self._is_made:
             self._services = {}
             return 0
-        wanted = {}
+        desired = {}
         for service in services:
             vip = int(service.address)
             same = known.get(vip)
             # Keep the same object for the same service, so that later comparisons are quick.
-            wanted[vip] = same if same is not None and same == service else service
-        different = [vip for vip in known.keys() | wanted.keys() if known.get(vip) is not wanted.get(vip)]
-        self._make_room_for([wanted[vip] for vip in different if vip in wanted])
+            desired[vip] = same if same is not None and same == service else service
+        different = [vip for vip in known.keys() | desired.keys() if known.get(vip) is not desired.get(vip)]
+        self._make_room_for([desired[vip] for vip in different if vip in desired])
         commands = "\n".join((_base(self._family), *(_chain(self._family, size) for size in self._sizes)))
-        repaired = self._table.write(commands, wanted, verify=verify)
-        self._services, self._is_made = wanted, True
+        repaired = self._table.write(commands, desired, verify=verify)
+        self._services, self._is_made = desired, True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
-        now = {wanted[vip].address: wanted[vip].active for vip in different if vip in wanted}
-        flows.forget({vip: backends.difference(now.get(vip, ())) for vip, backends in served.items()})
+        now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
+        conntrack.forget({vip: backends.difference(now.get(vip, ())) for vip, backends in served.items()})
         # Which backends were draining under a predecessor is not in the kernel.
         shrunk = [
-            wanted[vip]
+            desired[vip]
             for vip in different
-            if vip in wanted
-            and (takes_over or (vip in known and _backends(known[vip]) - _backends(wanted[vip])))
+            if vip in desired
+            and (takes_over or (vip in known and _backends(known[vip]) - _backends(desired[vip])))
         ]
-        flows.reset({service.address: _backends(service) for service in shrunk})
+        conntrack.reset({service.address: _backends(service) for service in shrunk})
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:

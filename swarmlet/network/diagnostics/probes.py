@@ -58,7 +58,7 @@ _FAMILIES = {
 
 
 @dataclass
-class Answers(Generic[K]):
+class ProbeResponses(Generic[K]):
     answered: dict[K, bytes] = field(default_factory=dict)
     refused: dict[K, str] = field(default_factory=dict)
     """What our own kernel did not send, and why."""
@@ -99,14 +99,14 @@ async def answers_tcp(sock: socket.socket, address: Address, port: int) -> bool 
 
 
 async def echo(
-    sock: socket.socket, asked: Sequence[tuple[Address, int]], rng: random.Random
-) -> Answers[tuple[Address, int]]:
+    sock: socket.socket, requested: Sequence[tuple[Address, int]], rng: random.Random
+) -> ProbeResponses[tuple[Address, int]]:
     """Sends each address, of the socket's family, an echo request in an IP packet of that many bytes."""
     token = rng.randbytes(_TOKEN_BYTES)
     identity = rng.randrange(1 << 16)
     packets = {
         each: (_echo_request(each, identity, number & 0xFFFF, token), (str(each[0]), 0))
-        for number, each in enumerate(asked)
+        for number, each in enumerate(requested)
     }
 
     def key_of(packet: bytes, sender: str) -> tuple[Address, int] | None:
@@ -140,12 +140,12 @@ async def resolve(
     def key_of(packet: bytes, _: str) -> int | None:
         return int.from_bytes(packet[:2], "big") if len(packet) > 2 else None
 
-    answers = await _exchange(sock, queries, key_of)
-    said: dict[str, Sequence[str] | str] = {}
+    responses = await _exchange(sock, queries, key_of)
+    reported: dict[str, Sequence[str] | str] = {}
     for number, name in zip(ids, names, strict=True):
-        packet = answers.answered.get(number)
-        said[name] = answers.refused.get(number, "no answer") if packet is None else _addresses(packet)
-    return said
+        packet = responses.answered.get(number)
+        reported[name] = responses.refused.get(number, "no answer") if packet is None else _addresses(packet)
+    return reported
 
 
 async def listens_or_refuses(address: str, port: int) -> bool:
@@ -156,17 +156,17 @@ async def listens_or_refuses(address: str, port: int) -> bool:
 
 def _addresses(packet: bytes) -> Sequence[str] | str:
     try:
-        answer = DNSRecord.parse(packet)
+        response = DNSRecord.parse(packet)
     except DNSError:
         return "an unreadable answer"
-    if answer.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
-        return f"the resolver says {RCODE.get(answer.header.rcode)}"
-    return sorted({str(record.rdata) for record in answer.rr if record.rtype == QTYPE.A})
+    if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
+        return f"the resolver says {RCODE.get(response.header.rcode)}"
+    return sorted({str(record.rdata) for record in response.rr if record.rtype == QTYPE.A})
 
 
-def _echo_request(asked: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:
+def _echo_request(requested: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:
     """For IPv6 the kernel computes the checksum, which also covers the addresses."""
-    address, packet_bytes = asked
+    address, packet_bytes = requested
     family = _FAMILIES[address.version]
     payload = token.ljust(packet_bytes - family.header_bytes - _ICMP_HEADER_BYTES, b"\0")
     blank = _ICMP.pack(family.request, 0, 0, identity, number) + payload
@@ -186,9 +186,9 @@ async def _exchange(
     sock: socket.socket,
     packets: Mapping[K, tuple[bytes, tuple[str, int]]],
     key_of: Callable[[bytes, str], K | None],
-) -> Answers[K]:
+) -> ProbeResponses[K]:
     """Sends each packet until it is answered, at most once for each of ROUNDS_SECONDS."""
-    found = Answers[K]()
+    found = ProbeResponses[K]()
     everything = asyncio.Event()
 
     def take() -> None:
@@ -229,7 +229,9 @@ async def _exchange(
     return found
 
 
-def _send(sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], found: Answers[K]) -> None:
+def _send(
+    sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], found: ProbeResponses[K]
+) -> None:
     try:
         sock.sendto(packet, address)
     except OSError as error:

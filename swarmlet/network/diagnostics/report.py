@@ -64,7 +64,7 @@ Run = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 @dataclass
-class Faults:
+class Drift:
     """What one sync found in the kernel that was not as intended."""
 
     overlays: Mapping[str, Sequence[Difference]] = field(default_factory=dict)
@@ -74,7 +74,7 @@ class Faults:
 
 
 @dataclass(frozen=True)
-class Vantage:
+class ProbeSource:
     """A namespace that probes can be sent from."""
 
     run: Run
@@ -92,41 +92,41 @@ class Pair(NamedTuple):
     node_id: str
 
 
-async def examine(
+async def diagnose(
     examination: pb.NetworkExamination,
     *,
     node_id: str,
     address: IPv4Address,
     table: EndpointTable,
-    faults: Faults,
-    containers: Sequence[Vantage],
+    faults: Drift,
+    containers: Sequence[ProbeSource],
     rng: random.Random,
 ) -> pb.NetworkReport:
     """`address`: the node's own on the underlay. `table`: what the kernel matches. Failures are reported, not
     raised."""
-    wanted = frozenset(examination.network_ids)
+    desired = frozenset(examination.network_ids)
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
     report.underlay_interface = await asyncio.to_thread(_interface_name, address)
     async with _own_vantage(node_id, table) as own:
         vantages = [*containers, *own]
         attached: dict[str, set[IPv4Address]] = defaultdict(set)
-        for vantage in vantages:
-            for network_id, from_address in vantage.addresses.items():
+        for source in vantages:
+            for network_id, from_address in source.addresses.items():
                 attached[network_id].add(from_address)
         report.networks.extend(
             pb.ExaminedNetwork(network_id=of, addresses=sorted(map(str, attached[of])))
             for of in table.networks
-            if of in wanted
+            if of in desired
         )
-        report.faults.extend(_faults(faults, wanted, attached)[:FAULTS_MAX])
+        report.faults.extend(_faults(faults, desired, attached)[:FAULTS_MAX])
         # All nodes are on the ingress network: over it they reach each other, whatever else they have.
-        sources = {of: attached[of] for of in (*wanted, table.ingress_id) if of in table.networks}
+        sources = {of: attached[of] for of in (*desired, table.ingress_id) if of in table.networks}
         pairs, report.probes_left_out = choose_pairs(sources, _targets(table), rng)
         pairs += _in_ipv6(pairs, table, vantages)
         reached, nodes, names = await asyncio.gather(
             _reach(pairs, vantages, rng),
-            _ask_nodes(node_id, table, rng),
-            _ask_names(examination, wanted, table, vantages, rng),
+            _probe_nodes(node_id, table, rng),
+            _query_names(examination, desired, table, vantages, rng),
         )
         await asyncio.gather(*(_connect(each, reached, table) for each in vantages))
     report.probes.extend(reached)
@@ -136,7 +136,7 @@ async def examine(
 
 
 @asynccontextmanager
-async def _own_vantage(node_id: str, table: EndpointTable) -> AsyncGenerator[list[Vantage], None]:
+async def _own_vantage(node_id: str, table: EndpointTable) -> AsyncGenerator[list[ProbeSource], None]:
     """The node's own place on the ingress network, if it has one."""
     place, path = own_place(table, node_id), Names.of(node_id).namespace
     if place is None or not is_sandbox(path):
@@ -144,7 +144,7 @@ async def _own_vantage(node_id: str, table: EndpointTable) -> AsyncGenerator[lis
         return
     namespace = await asyncio.to_thread(Namespace, path)
     try:
-        yield [Vantage(namespace.run, {place.network_id: place.address.ip}, is_container=False)]
+        yield [ProbeSource(namespace.run, {place.network_id: place.address.ip}, is_container=False)]
     finally:
         await asyncio.to_thread(namespace.close)
 
@@ -173,12 +173,12 @@ def choose_pairs(
     return pairs, total - len(pairs)
 
 
-def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[Vantage]) -> list[Pair]:
+def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[ProbeSource]) -> list[Pair]:
     """The same pairs of containers by their IPv6 addresses, if both have one."""
     twins: dict[tuple[str, Address], Address] = {}
-    for vantage in vantages:
-        for network_id, address6 in vantage.addresses6.items():
-            twins[network_id, vantage.addresses[network_id]] = address6
+    for probe_source in vantages:
+        for network_id, address6 in probe_source.addresses6.items():
+            twins[network_id, probe_source.addresses[network_id]] = address6
     for service in table.services:
         for endpoint in service.endpoints:
             for place in endpoint.networks:
@@ -210,12 +210,12 @@ def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
 
 
 def _faults(
-    faults: Faults, wanted: Collection[str], attached: Mapping[str, Collection[IPv4Address]]
+    faults: Drift, desired: Collection[str], attached: Mapping[str, Collection[IPv4Address]]
 ) -> list[pb.KernelFault]:
     found = []
     for network_id, differences in faults.overlays.items():
         by_mac = {mac_of(address): address for address in attached.get(network_id, ())}
-        for difference in differences if network_id in wanted else ():
+        for difference in differences if network_id in desired else ():
             fault = pb.KernelFault(
                 network_id=network_id, kind=difference.kind, text=difference.text[:TEXT_LENGTH_MAX]
             )
@@ -227,7 +227,7 @@ def _faults(
                 fault.address = str(by_mac[mac])
             found.append(fault)
     for callers, drift in faults.drift:
-        place = next(((of, str(own)) for of, own in callers.items() if of in wanted), ("", ""))
+        place = next(((of, str(own)) for of, own in callers.items() if of in desired), ("", ""))
         for kind, count in drift.items():
             if count and (not callers or place[0]):
                 text = _WHAT_WAS_WRONG.get(kind, kind + ": {}").format(count)
@@ -239,18 +239,20 @@ def _faults(
 
 
 async def _reach(
-    pairs: Sequence[Pair], vantages: Sequence[Vantage], rng: random.Random
+    pairs: Sequence[Pair], vantages: Sequence[ProbeSource], rng: random.Random
 ) -> list[pb.NetworkProbe]:
     asking = []
-    for vantage in vantages:
-        for own in (vantage.addresses, vantage.addresses6):
+    for source in vantages:
+        for own in (source.addresses, source.addresses6):
             some = [pair for pair in pairs if own.get(pair.network_id) == pair.source]
             if some:
-                asking.append(_reach_from(vantage, some, rng))
+                asking.append(_reach_from(source, some, rng))
     return [probe for found in await asyncio.gather(*asking) for probe in found]
 
 
-async def _reach_from(vantage: Vantage, pairs: Sequence[Pair], rng: random.Random) -> list[pb.NetworkProbe]:
+async def _reach_from(
+    source: ProbeSource, pairs: Sequence[Pair], rng: random.Random
+) -> list[pb.NetworkProbe]:
     """All addresses of the pairs are of one family."""
     made = {
         pair: pb.NetworkProbe(
@@ -262,8 +264,8 @@ async def _reach_from(vantage: Vantage, pairs: Sequence[Pair], rng: random.Rando
         for pair in pairs
     }
     try:
-        mtus = await vantage.run(lambda: _mtus({pair.source for pair in pairs}))
-        sock = await vantage.run(lambda: probes.echo_socket(pairs[0].source.version))
+        mtus = await source.run(lambda: _mtus({pair.source for pair in pairs}))
+        sock = await source.run(lambda: probes.echo_socket(pairs[0].source.version))
     except (SwarmletError, OSError) as error:
         # The container may just have ended, which the managers know.
         for probe in made.values():
@@ -286,7 +288,7 @@ def _interface_name(address: Address) -> str:
     return link.name if link else ""
 
 
-async def _connect(vantage: Vantage, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
+async def _connect(source: ProbeSource, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
     """Tries TCP where echo requests pass: some network cards damage only packets whose checksum they add."""
     # On the ingress network, tasks are isolated; only the nodes answer each other.
     nodes = {node.ingress_address.partition("/")[0] for node in table.nodes.values()}
@@ -295,7 +297,7 @@ async def _connect(vantage: Vantage, reached: Iterable[pb.NetworkProbe], table: 
         probe
         for probe in reached
         if probe.answered
-        and str(vantage.addresses.get(probe.network_id)) == probe.from_address
+        and str(source.addresses.get(probe.network_id)) == probe.from_address
         and (probe.network_id != ingress_id or {probe.from_address, probe.to_address} <= nodes)
     ]
 
@@ -306,7 +308,7 @@ async def _connect(vantage: Vantage, reached: Iterable[pb.NetworkProbe], table: 
 
     # The container may just have ended.
     with suppress(SwarmletError, OSError), ExitStack() as stack:
-        sockets = await vantage.run(lambda: [stack.enter_context(probes.tcp_socket()) for _ in tried])
+        sockets = await source.run(lambda: [stack.enter_context(probes.tcp_socket()) for _ in tried])
         await asyncio.gather(*map(connect, sockets, tried))
 
 
@@ -324,9 +326,9 @@ async def _echo(
             probe.bytes_tried, probe.bytes_answered = mtu, small
             large[pair.target, mtu] = probe
     found = await probes.echo(sock, list(large), rng)
-    for asked in found.answered:
-        large[asked].bytes_answered = asked[1]
-    await _narrow(sock, [probe for asked, probe in large.items() if asked not in found.answered], rng)
+    for requested in found.answered:
+        large[requested].bytes_answered = requested[1]
+    await _narrow(sock, [probe for requested, probe in large.items() if requested not in found.answered], rng)
 
 
 async def _narrow(sock: socket.socket, lossy: Sequence[pb.NetworkProbe], rng: random.Random) -> None:
@@ -346,47 +348,47 @@ async def _narrow(sock: socket.socket, lossy: Sequence[pb.NetworkProbe], rng: ra
 # ---- nodes
 
 
-async def _ask_nodes(node_id: str, table: EndpointTable, rng: random.Random) -> list[pb.NodeProbe]:
+async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -> list[pb.NodeProbe]:
     others = [node for node in table.nodes.values() if node.node_id != node_id and vtep_of(node)]
     chosen = others if len(others) <= NODES_MAX else rng.sample(others, NODES_MAX)
     if not chosen:
         return []
-    asked = [(IPv4Address(node.address), probes.ECHO_BYTES_MIN) for node in chosen]
+    requested = [(IPv4Address(node.address), probes.ECHO_BYTES_MIN) for node in chosen]
     with probes.echo_socket() as sock:
         found, listens = await asyncio.gather(
-            probes.echo(sock, asked, rng),
+            probes.echo(sock, requested, rng),
             # Managers listen there. Other nodes refuse, which is an answer too.
             asyncio.gather(*(probes.listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
         )
     return [
-        pb.NodeProbe(node_id=node.node_id, address=node.address, answered=each in found.answered or answers)
-        for node, each, answers in zip(chosen, asked, listens, strict=True)
+        pb.NodeProbe(node_id=node.node_id, address=node.address, answered=each in found.answered or responses)
+        for node, each, responses in zip(chosen, requested, listens, strict=True)
     ]
 
 
 # ---- names
 
 
-async def _ask_names(
+async def _query_names(
     examination: pb.NetworkExamination,
-    wanted: Collection[str],
+    desired: Collection[str],
     table: EndpointTable,
-    vantages: Sequence[Vantage],
+    vantages: Sequence[ProbeSource],
     rng: random.Random,
 ) -> list[pb.NameProbe]:
     named = _named(table, examination.service_id)
     asking = []
     left = NAMES_MAX
-    for vantage in vantages:
+    for source in vantages:
         questions = [
             pb.NameProbe(network_id=of, from_address=str(own), service_id=service_id, name=name)
-            for of, own in vantage.addresses.items()
-            if vantage.is_container and of in wanted
+            for of, own in source.addresses.items()
+            if source.is_container and of in desired
             for service_id, name in named.get(of, ())
         ][:left]
         left -= len(questions)
         if questions:
-            asking.append(_ask_in(vantage, questions, rng))
+            asking.append(_query_in(source, questions, rng))
     return [probe for found in await asyncio.gather(*asking) for probe in found]
 
 
@@ -403,26 +405,26 @@ def _named(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, s
     return found
 
 
-async def _ask_in(
-    vantage: Vantage, questions: Sequence[pb.NameProbe], rng: random.Random
+async def _query_in(
+    source: ProbeSource, questions: Sequence[pb.NameProbe], rng: random.Random
 ) -> list[pb.NameProbe]:
     names = list(dict.fromkeys(question.name for question in questions))
     try:
-        sock = await vantage.run(probes.dns_socket)
+        sock = await source.run(probes.dns_socket)
     except (SwarmletError, OSError) as error:
         log.debug("cannot send DNS queries from a container", error=str(error))
         return []
     with sock:
-        said = await probes.resolve(sock, ENGINES_RESOLVER, names, rng)
-        if all(isinstance(answer, str) for answer in said.values()):
+        reported = await probes.resolve(sock, ENGINES_RESOLVER, names, rng)
+        if all(isinstance(response, str) for response in reported.values()):
             behind = await probes.resolve(sock, networks.RESOLVER_ADDRESS, names[:1], rng)
-            answers = not isinstance(behind[names[0]], str)
-            also = "but the node's works" if answers else "and so does the node's"
-            said = {name: f"the engine's resolver fails ({said[name]}), {also}" for name in names}
+            responses = not isinstance(behind[names[0]], str)
+            also = "but the node's works" if responses else "and so does the node's"
+            reported = {name: f"the engine's resolver fails ({reported[name]}), {also}" for name in names}
     for question in questions:
-        answer = said[question.name]
-        if isinstance(answer, str):
-            question.error = answer[:TEXT_LENGTH_MAX]
+        response = reported[question.name]
+        if isinstance(response, str):
+            question.error = response[:TEXT_LENGTH_MAX]
         else:
-            question.addresses.extend(answer)
+            question.addresses.extend(response)
     return list(questions)

@@ -17,13 +17,13 @@ from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.server import DnsServer
 from swarmlet.network.dns.upstream import Nameserver, Upstream
 from swarmlet.network.netfilter.libnftables import Nft
-from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import Address
 
 _PORT = 53
 _IP_FREEBIND = 15
-_ENGINE_SECONDS_MAX = 6.0
+_ENGINE_TIMEOUT_SECONDS = 6.0
 """The engine's resolver asks its servers in turn, and waits for each."""
 
 log = structlog.get_logger(__name__)
@@ -61,8 +61,8 @@ class ContainerNames:
             # Replaces the table of this name that earlier versions left in such containers.
             ways = {"swarmlet_names": ENGINE_RESOLVER}
         self._listeners = [
-            _Listener(table, asked, addresses, responder, upstream, self._outside, is_only=takes_names)
-            for table, asked in ways.items()
+            _Listener(table, requested, addresses, responder, upstream, self._outside, is_only=takes_names)
+            for table, requested in ways.items()
         ]
 
     async def open(self, namespace: Namespace) -> None:
@@ -108,7 +108,7 @@ class _Listener:
     def __init__(
         self,
         table: str,
-        asked: str,
+        requested: str,
         addresses: Callable[[], Mapping[str, Address]],
         responder: Responder,
         upstream: Upstream,
@@ -117,12 +117,12 @@ class _Listener:
         is_only: bool,
     ) -> None:
         self._table = f"ip {table}"
-        self._asked = asked
-        self._is_from_programs = asked == ENGINE_RESOLVER
+        self._requested = requested
+        self._is_from_programs = requested == ENGINE_RESOLVER
         self._is_only = is_only
         self._nameservers = nameservers
         if self._is_from_programs:
-            upstream = upstream.elsewhere(self._asking_socket, try_seconds=_ENGINE_SECONDS_MAX)
+            upstream = upstream.elsewhere(self._query_socket, try_seconds=_ENGINE_TIMEOUT_SECONDS)
             self._nameservers = lambda: (Nameserver(ENGINE_RESOLVER),)
         self._server = DnsServer(responder, upstream, addresses, lambda: self._nameservers())
         self._namespace: Namespace | None = None
@@ -139,7 +139,7 @@ class _Listener:
         self._namespace = None
         await self._server.close()
 
-    async def _asking_socket(self, kind: socket.SocketKind) -> socket.socket:
+    async def _query_socket(self, kind: socket.SocketKind) -> socket.socket:
         if self._namespace is None:
             raise NotFound("the container no longer exists")
         return await self._namespace.run(lambda: _socket(kind))
@@ -191,7 +191,7 @@ class _Listener:
         # This resolver's own queries to the engine must reach it instead of coming back here.
         others = f"ip saddr != {RESOLVER_ADDRESS} " if self._is_from_programs else ""
         leads = [
-            f"add rule {table} output {others}ip daddr {self._asked} {protocol} dport {_PORT} "
+            f"add rule {table} output {others}ip daddr {self._requested} {protocol} dport {_PORT} "
             f"dnat to {RESOLVER_ADDRESS}:{self._port}"
             for protocol in ("udp", "tcp")
         ]
@@ -208,9 +208,9 @@ class _Listener:
 
     def _cut_loose(self) -> None:
         """Makes conntrack forget earlier sockets, to which it would send clients that reuse a port."""
-        asked, answering = IPv4Address(self._asked), IPv4Address(RESOLVER_ADDRESS)
+        requested, answering = IPv4Address(self._requested), IPv4Address(RESOLVER_ADDRESS)
         try:
-            flows.forget_sockets(asked, answering, self._port)
+            conntrack.forget_sockets(requested, answering, self._port)
         except OSError as error:
             log.warning("some DNS queries may fail for two minutes", error=str(error))
 

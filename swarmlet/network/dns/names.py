@@ -61,7 +61,7 @@ class Addresses:
 
 
 @dataclass(frozen=True)
-class Asker:
+class DnsClient:
     """All that an answer depends on about the client. Valid for the table that made it."""
 
     networks: tuple[str, ...]
@@ -86,7 +86,7 @@ class NameTable:
     def __init__(self, networks: Iterable[NamedNetwork]) -> None:
         self._zones: Mapping[str, _Zone] = {network.network_id: _zone(network) for network in networks}
 
-    def asker(self, addresses: Mapping[str, Address]) -> Asker:
+    def dns_client(self, addresses: Mapping[str, Address]) -> DnsClient:
         """The client with these addresses, by the ids of its networks.
 
         The search order does not depend on when it joined each network: as in Docker, first those that its
@@ -100,32 +100,35 @@ class NameTable:
             zone = zones[network_id]
             return not stack or zone.stack != stack, zone.name, network_id
 
-        return Asker(tuple(sorted(zones, key=place)), stack)
+        return DnsClient(tuple(sorted(zones, key=place)), stack)
 
     def are_internal(self, network_ids: Iterable[str]) -> bool:
         """Whether none of these networks leads outside."""
         return all(each in self._zones and self._zones[each].is_internal for each in network_ids)
 
-    def lookup(self, asker: Asker, name: str) -> Addresses | None:
+    def lookup(self, dns_client: DnsClient, name: str) -> Addresses | None:
         """`name`: without a trailing dot, in any case. None if no network of the client has it."""
-        wanted = name.lower()
-        zones = [self._zones[network_id] for network_id in asker.networks]
-        here = [zone.forward.get(wanted, []) for zone in zones]
+        desired = name.lower()
+        zones = [self._zones[network_id] for network_id in dns_client.networks]
+        here = [zone.forward.get(desired, []) for zone in zones]
         with_network = [
-            zone.forward.get(wanted.removesuffix(f".{zone.name}"), [])
+            zone.forward.get(desired.removesuffix(f".{zone.name}"), [])
             for zone in zones
-            if wanted.endswith(f".{zone.name}")
+            if desired.endswith(f".{zone.name}")
         ]
         for of_each in (here, with_network):
-            own = [[each for each in found if asker.stack and each[0] == asker.stack] for found in of_each]
+            own = [
+                [each for each in found if dns_client.stack and each[0] == dns_client.stack]
+                for found in of_each
+            ]
             for found in (*own, *of_each):
                 if found:
                     return _together([addresses for _, addresses in found])
         return None
 
-    def reverse(self, asker: Asker, address: Address) -> str | None:
+    def reverse(self, dns_client: DnsClient, address: Address) -> str | None:
         """The name of an address on one of the networks, followed by the network's name."""
-        for zone in (self._zones[network_id] for network_id in asker.networks):
+        for zone in (self._zones[network_id] for network_id in dns_client.networks):
             if address in zone.reverse:
                 return f"{zone.reverse[address]}.{zone.name}"
         return None

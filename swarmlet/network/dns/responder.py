@@ -15,7 +15,7 @@ from typing import Any
 from dnslib import AAAA, PTR, QTYPE, RCODE, RR, A, DNSError, DNSHeader, DNSRecord
 
 from swarmlet.network.dns.metrics import Counts
-from swarmlet.network.dns.names import Asker, NameTable
+from swarmlet.network.dns.names import DnsClient, NameTable
 from swarmlet.network.virtual_services import Address
 
 TTL_SECONDS = 5
@@ -34,7 +34,7 @@ _NIBBLES_V6 = 32
 
 
 @dataclass(frozen=True)
-class Ask:
+class ForwardQuery:
     """The name is not on a cluster network: ask upstream, and pass on the answer."""
 
     query: Any
@@ -62,7 +62,7 @@ class Responder:
         """Shared by all servers that use this responder."""
         self._rng = rng
         self._table: NameTable | None = None
-        self._cache: OrderedDict[tuple[Asker, bool, bytes], list[bytes]] = OrderedDict()
+        self._cache: OrderedDict[tuple[DnsClient, bool, bytes], list[bytes]] = OrderedDict()
 
     def use(self, table: NameTable) -> None:
         if table is not self._table:
@@ -75,10 +75,10 @@ class Responder:
 
     def respond(
         self, packet: bytes, addresses: Mapping[str, Address], *, over_tcp: bool
-    ) -> bytes | Ask | None:
+    ) -> bytes | ForwardQuery | None:
         """The answer to a packet; None if it is no query. `addresses`: the client's, by network id."""
-        asker = self._table.asker(addresses) if self._table is not None else Asker(())
-        key = (asker, over_tcp, packet[2:])
+        dns_client = self._table.dns_client(addresses) if self._table is not None else DnsClient(())
+        key = (dns_client, over_tcp, packet[2:])
         variants = self._cache.get(key)
         if variants is not None:
             self._cache.move_to_end(key)
@@ -97,9 +97,9 @@ class Responder:
         if self._table is None:
             return _plain(query, RCODE.SERVFAIL)
         size = TCP_BYTES_MAX if over_tcp else _udp_bytes(query)
-        found = _local_records(query, self._table, asker)
+        found = _local_records(query, self._table, dns_client)
         if found is None:
-            return Ask(query, size)
+            return ForwardQuery(query, size)
         records, rotates = found
         orders = self._rotations(records) if rotates and records else [records]
         variants = [_packed(query, order, size)[2:] for order in orders]
@@ -152,7 +152,7 @@ def _reply(query: Any, records: list[Any], *, is_whole: bool = True) -> bytes:
     return bytes(reply.pack())
 
 
-def _local_records(query: Any, table: NameTable, asker: Asker) -> tuple[list[Any], bool] | None:
+def _local_records(query: Any, table: NameTable, dns_client: DnsClient) -> tuple[list[Any], bool] | None:
     """The records for an answer, and whether to rotate them; None if the name is not ours.
 
     A known name may have no records of the kind that is asked for.
@@ -161,9 +161,9 @@ def _local_records(query: Any, table: NameTable, asker: Asker) -> tuple[list[Any
     text = str(name).rstrip(".")
     if kind == QTYPE.PTR:
         address = _address_in(text.lower())
-        target = None if address is None else table.reverse(asker, address)
+        target = None if address is None else table.reverse(dns_client, address)
         return None if target is None else ([RR(name, kind, rdata=PTR(target), ttl=TTL_SECONDS)], False)
-    found = table.lookup(asker, text)
+    found = table.lookup(dns_client, text)
     if found is None:
         return None
     versions = {QTYPE.A: (4,), QTYPE.AAAA: (6,), QTYPE.ANY: (4, 6)}.get(kind, ())

@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
-from swarmlet.network.dns.responder import TCP_BYTES_MAX, Ask, Responder
+from swarmlet.network.dns.responder import TCP_BYTES_MAX, ForwardQuery, Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream
 from swarmlet.network.virtual_services import Address
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 TCP_CLIENTS_MAX = 16
 TCP_IDLE_SECONDS = 10.0
@@ -44,7 +44,7 @@ class DnsServer:
         self._counts = responder.counts
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
-        self._asking = Background()
+        self._requesting = TaskSet()
         self._tcp_clients = 0
 
     async def serve(self, udp: socket.socket, tcp: socket.socket) -> None:
@@ -62,23 +62,23 @@ class DnsServer:
             self._udp = None
         if self._tcp is not None:
             self._tcp.close()
-        await self._asking.cancel()
+        await self._requesting.cancel()
 
-    def _answer(self, packet: bytes, *, over_tcp: bool) -> bytes | Ask | None:
+    def _respond(self, packet: bytes, *, over_tcp: bool) -> bytes | ForwardQuery | None:
         response = self._responder.respond(packet, self._addresses(), over_tcp=over_tcp)
         if response is None:
             self._counts.dropped += 1
-        elif not isinstance(response, Ask):
+        elif not isinstance(response, ForwardQuery):
             self._counts.answered += 1
         return response
 
-    async def _forward(self, packet: bytes, ask: Ask, *, over_tcp: bool) -> bytes:
-        answer = await self._upstream.ask(packet, self._nameservers(), over_tcp=over_tcp)
-        if answer is None:
+    async def _forward(self, packet: bytes, send_request: ForwardQuery, *, over_tcp: bool) -> bytes:
+        response = await self._upstream.send_request(packet, self._nameservers(), over_tcp=over_tcp)
+        if response is None:
             self._counts.failed += 1
-            return ask.failed()
+            return send_request.failed()
         self._counts.forwarded += 1
-        return answer if len(answer) <= ask.bytes_max else ask.truncated()
+        return response if len(response) <= send_request.bytes_max else send_request.truncated()
 
     def _on_datagram(self, udp: socket.socket) -> None:
         """Answers at once, or later if another resolver has to be asked."""
@@ -86,16 +86,16 @@ class DnsServer:
             packet, address = udp.recvfrom(TCP_BYTES_MAX)
         except OSError:
             return
-        answer = self._answer(packet, over_tcp=False)
-        if isinstance(answer, Ask):
-            self._asking.begin(self._forward_datagram(udp, packet, address, answer))
-        elif answer is not None:
-            _send(udp, answer, address)
+        response = self._respond(packet, over_tcp=False)
+        if isinstance(response, ForwardQuery):
+            self._requesting.begin(self._forward_datagram(udp, packet, address, response))
+        elif response is not None:
+            _send(udp, response, address)
 
     async def _forward_datagram(
-        self, udp: socket.socket, packet: bytes, address: tuple[str, int], ask: Ask
+        self, udp: socket.socket, packet: bytes, address: tuple[str, int], send_request: ForwardQuery
     ) -> None:
-        _send(udp, await self._forward(packet, ask, over_tcp=False), address)
+        _send(udp, await self._forward(packet, send_request, over_tcp=False), address)
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._tcp_clients >= TCP_CLIENTS_MAX:
@@ -104,7 +104,7 @@ class DnsServer:
             return
         task = asyncio.current_task()
         assert task is not None
-        self._asking.tasks.add(task)
+        self._requesting.tasks.add(task)
         self._tcp_clients += 1
         try:
             await self._serve(reader, writer)
@@ -112,7 +112,7 @@ class DnsServer:
             log.debug("a resolver's connection ended", error=repr(error))
         finally:
             self._tcp_clients -= 1
-            self._asking.tasks.discard(task)
+            self._requesting.tasks.discard(task)
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -121,18 +121,18 @@ class DnsServer:
             async with asyncio.timeout(TCP_IDLE_SECONDS):
                 length = int.from_bytes(await reader.readexactly(2), "big")
                 packet = await reader.readexactly(length)
-            answer = self._answer(packet, over_tcp=True)
-            if isinstance(answer, Ask):
-                answer = await self._forward(packet, answer, over_tcp=True)
-            if answer is None:
+            response = self._respond(packet, over_tcp=True)
+            if isinstance(response, ForwardQuery):
+                response = await self._forward(packet, response, over_tcp=True)
+            if response is None:
                 return
-            writer.write(len(answer).to_bytes(2, "big") + answer)
+            writer.write(len(response).to_bytes(2, "big") + response)
             async with asyncio.timeout(TCP_IDLE_SECONDS):
                 await writer.drain()
 
 
-def _send(udp: socket.socket, answer: bytes, address: tuple[str, int]) -> None:
+def _send(udp: socket.socket, response: bytes, address: tuple[str, int]) -> None:
     try:
-        udp.sendto(answer, address)
+        udp.sendto(response, address)
     except OSError as error:
         log.debug("an answer is lost", error=str(error))

@@ -66,7 +66,9 @@ class Upstream:
         """A copy that asks from other sockets, and waits longer."""
         return Upstream(rng=self._rng, try_seconds=try_seconds, open_socket=open_socket)
 
-    async def ask(self, query: bytes, servers: Sequence[Nameserver], *, over_tcp: bool) -> bytes | None:
+    async def send_request(
+        self, query: bytes, servers: Sequence[Nameserver], *, over_tcp: bool
+    ) -> bytes | None:
         """The first answer from any server; None if there is none, or too many queries are open.
 
         As in the C library, the next server is asked after a refusal or failure, which is returned only if no
@@ -78,17 +80,17 @@ class Upstream:
         refusal = None
         try:
             for server in servers:
-                asked = self._rng.getrandbits(16).to_bytes(2, "big") + query[2:]
+                requested = self._rng.getrandbits(16).to_bytes(2, "big") + query[2:]
                 try:
                     async with asyncio.timeout(self._try_seconds):
-                        answer = await self._exchange(asked, server, over_tcp=over_tcp)
+                        response = await self._exchange(requested, server, over_tcp=over_tcp)
                 except (OSError, EOFError) as error:
                     log.debug("a nameserver did not answer", nameserver=str(server), error=repr(error))
                     continue
-                answer = query[:2] + answer[2:]
-                if len(answer) <= _FLAGS or answer[_FLAGS] & 0x0F not in _REFUSALS:
-                    return answer
-                refusal = refusal or answer
+                response = query[:2] + response[2:]
+                if len(response) <= _FLAGS or response[_FLAGS] & 0x0F not in _REFUSALS:
+                    return response
+                refusal = refusal or response
             return refusal
         finally:
             self._under_way -= 1
@@ -107,10 +109,10 @@ class Upstream:
                 return await _over_tcp(query, asking)
             asking.send(query)
             while True:
-                answer = await loop.sock_recv(asking, _UDP_BYTES_MAX)
+                response = await loop.sock_recv(asking, _UDP_BYTES_MAX)
                 # It is from the asked address, but may belong to another query.
-                if answer[:2] == query[:2] and len(answer) > 2 and answer[2] & 0x80:
-                    return answer
+                if response[:2] == query[:2] and len(response) > 2 and response[2] & 0x80:
+                    return response
 
 
 async def _over_tcp(query: bytes, connected: socket.socket) -> bytes:
@@ -118,12 +120,12 @@ async def _over_tcp(query: bytes, connected: socket.socket) -> bytes:
     try:
         writer.write(len(query).to_bytes(2, "big") + query)
         length = int.from_bytes(await reader.readexactly(2), "big")
-        answer = await reader.readexactly(length)
+        response = await reader.readexactly(length)
     finally:
         writer.close()
-    if answer[:2] != query[:2]:
+    if response[:2] != query[:2]:
         raise EOFError("an answer to another question")
-    return answer
+    return response
 
 
 def node_nameservers() -> list[Nameserver]:

@@ -31,7 +31,7 @@ from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
 from swarmlet.network.ingress.policy_routing import IptablesReturns, try_out
 from swarmlet.network.netfilter.iptables import Iptables, Rules
-from swarmlet.network.netlink import ipvs as ipvsnetlink
+from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipset import PORTS, IpSet, Port
 from swarmlet.network.netlink.ipvs import (
     MASQUERADE,
@@ -115,22 +115,22 @@ class _InnerRules:
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
-        known, wanted = self._services, _services(ports.values())
-        wanted |= self._linger(known or {}, ports)
+        known, desired = self._services, _services(ports.values())
+        desired |= self._linger(known or {}, ports)
         self._services = None
         broken = _differing_services(known) if known is not None and verify else 0
         if known is None or broken:
             _write_settings()
             known = _present()
         with IpvsSocket() as ipvs:
-            different = [each for each in wanted if known.get(each) != wanted[each]]
+            different = [each for each in desired if known.get(each) != desired[each]]
             ipvs.run(
-                command for each in different for command in changes_of(each, known.get(each), wanted[each])
+                command for each in different for command in changes_of(each, known.get(each), desired[each])
             )
-            ipvs.run(ipvsnetlink.delete_service(each) for each in known.keys() - wanted.keys())
+            ipvs.run(ipvs_netlink.delete_service(each) for each in known.keys() - desired.keys())
         rules = _inner_rules(own, segment_bytes_max)
         broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
-        self._services = wanted
+        self._services = desired
         return broken
 
     def _linger(self, known: Services, ports: Forwards) -> Services:
@@ -156,7 +156,7 @@ class _InnerRules:
         self._services = None
         self._rules.remove(_INNER_TABLES)
         with IpvsSocket() as ipvs:
-            ipvs.run(ipvsnetlink.delete_service(each) for each in _present())
+            ipvs.run(ipvs_netlink.delete_service(each) for each in _present())
 
 
 def _guard(link: str) -> Sequence[str]:
@@ -243,7 +243,7 @@ def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
 
 def _present() -> dict[PortService, Listed]:
     """The services that IPVS has. No other program uses it in this namespace."""
-    found = ipvsnetlink.services()
+    found = ipvs_netlink.services()
     return {each: listed for each, listed in found.items() if isinstance(each, PortService)}
 
 

@@ -5,7 +5,7 @@
                                  ingress0   on the ingress network
 
 The rules are elsewhere (`backend`). Everything blocks: `HostSide` runs in a thread in the host's
-namespace, `Inside` in one in the ingress namespace.
+namespace, `NamespaceSide` in one in the ingress namespace.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class HostSide:
         return int(broken > 0)
 
 
-class Inside:
+class NamespaceSide:
     """The side in the ingress namespace. `names`: as for `HostSide`."""
 
     def __init__(self, names: Names) -> None:
@@ -253,21 +253,21 @@ def _delete(kernel: IPRoute, name: str) -> None:
         kernel.link("del", index=index)
 
 
-def _addressed(kernel: IPRoute, index: int, wanted: IPv4Interface | None) -> int:
+def _addressed(kernel: IPRoute, index: int, desired: IPv4Interface | None) -> int:
     """Gives an interface this address only, and sets it up. Returns how much of that was missing."""
     missing = 0
-    if wanted is not None:
+    if desired is not None:
         found = [
             f"{each.get_attr('IFA_LOCAL')}/{each['prefixlen']}"
             for each in kernel.get_addr(family=2, index=index)
         ]
         for other in found:
-            if other != str(wanted):
+            if other != str(desired):
                 address = IPv4Interface(other)
                 kernel.addr("del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
                 missing += 1
-        if str(wanted) not in found:
-            kernel.addr("add", index=index, address=str(wanted.ip), prefixlen=wanted.network.prefixlen)
+        if str(desired) not in found:
+            kernel.addr("add", index=index, address=str(desired.ip), prefixlen=desired.network.prefixlen)
             missing += 1
     if not kernel.get_links(index)[0]["flags"] & 1:
         kernel.link("set", index=index, state="up")

@@ -149,10 +149,10 @@ def ingress_elements(forwards: Iterable[Forward]) -> Elements:
 
 
 def _among(size: int) -> Iterable[str]:
-    asked = f"meta l4proto . th dport . numgen inc mod {size}"
-    yield f"add map ip TABLE backends_{size} {{ typeof {asked} : ip daddr . th dport; }}"
+    requested = f"meta l4proto . th dport . numgen inc mod {size}"
+    yield f"add map ip TABLE backends_{size} {{ typeof {requested} : ip daddr . th dport; }}"
     yield f"add chain ip TABLE among_{size}"
-    yield f"add rule ip TABLE among_{size} dnat ip to {asked} map @backends_{size}"
+    yield f"add rule ip TABLE among_{size} dnat ip to {requested} map @backends_{size}"
 
 
 def _key(forward: Forward) -> tuple[Word, Word]:

@@ -97,24 +97,24 @@ class ReturnPaths:
 
         As `Balancer.sync`. Raises BalancerFailed, also when the task has no interface with its address (yet).
         """
-        known, wanted = self._nodes, frozenset(nodes)
-        if wanted == known and not verify:
+        known, desired = self._nodes, frozenset(nodes)
+        if desired == known and not verify:
             return 0
         self._nodes = None
         repaired = 0
         seen = _seen()
-        if wanted != known or seen != self._stood:
+        if desired != known or seen != self._stood:
             self._stood = frozenset()
             with netlink(_WHAT) as kernel:
                 index, name, address = self._find_interface(kernel)
                 repaired = _set(_SETTINGS / name / "rp_filter", _LOOSE) + _set(_EARLY_DEMUX, "0")
                 own, added = self._answers_from(kernel, index, nodes)
                 self._end = TaskEnd(name, address, own)
-                repaired += added + _write_routes(kernel, index, wanted, known)
+                repaired += added + _write_routes(kernel, index, desired, known)
             if not repaired and _seen() == seen:
                 self._stood = seen
-        repaired += self._rules.write(self._end, wanted, verify=verify)
-        self._nodes = wanted
+        repaired += self._rules.write(self._end, desired, verify=verify)
+        self._nodes = desired
         if known is None:
             return 0
         if repaired:
@@ -256,7 +256,7 @@ class IptablesReturns:
 
 
 def _write_routes(
-    kernel: IPRoute, index: int, wanted: frozenset[IPv4Address], known: frozenset[IPv4Address] | None
+    kernel: IPRoute, index: int, desired: frozenset[IPv4Address], known: frozenset[IPv4Address] | None
 ) -> int:
     """Writes the rules and their tables. Returns how many nodes of `known` had lost theirs."""
     ruled = {
@@ -272,11 +272,11 @@ def _write_routes(
         and route.get_attr("RTA_GATEWAY") == str(IPv4Address(route.get_attr("RTA_TABLE")))
         and index == route.get_attr("RTA_OIF")
     }
-    for node in ruled - wanted:
+    for node in ruled - desired:
         kernel.rule("del", **_rule(node))
-    for node in routed - wanted:
+    for node in routed - desired:
         kernel.flush_routes(family=2, table=int(node))
-    for node in wanted - routed:
+    for node in desired - routed:
         kernel.route(
             "replace",
             dst="0.0.0.0/0",
@@ -285,9 +285,9 @@ def _write_routes(
             table=int(node),
             proto=_PROTOCOL,
         )
-    for node in wanted - ruled:
+    for node in desired - ruled:
         kernel.rule("add", **_rule(node))
-    return len((known or frozenset()) & wanted - (ruled & routed))
+    return len((known or frozenset()) & desired - (ruled & routed))
 
 
 def _rule(node: IPv4Address) -> dict[str, object]:

@@ -26,8 +26,8 @@ from swarmlet.network.ingress.routing_mesh import (
 )
 from swarmlet.network.proxy.backends import ANYWHERE, PublishedPort
 from swarmlet.network.proxy.port_probes import (
-    ASKED_MAX,
     NOBODY,
+    PROBES_MAX,
     from_here,
     is_here,
     note_refusal,
@@ -140,24 +140,24 @@ async def probe_published(
     forwards = ingress_ports(services, table.ingress_id) if has_place else {}
     anywhere = from_here(str(address))
 
-    async def ask(port: pb.PortConfig, probe: pb.PortProbe) -> None:
-        asked = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
-        probe.is_elsewhere = not is_here(asked)
+    async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        requested = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
+        probe.is_elsewhere = not is_here(requested)
         if probe.is_elsewhere:
             return
         forward = forwards.get(str(PublishedPort(port.protocol, port.published_port)))
         count = len(forward.targets) if forward is not None else 0
         # The kernel balances round robin: this reaches each task once.
-        turns = min(count or 1, ASKED_MAX)
-        refused = await refusals(port.protocol, [(asked, port.published_port)] * turns)
+        turns = min(count or 1, PROBES_MAX)
+        refused = await refusals(port.protocol, [(requested, port.published_port)] * turns)
         probe.answered = not refused
         if refused and count:
             note_refusal(probe, refused[0])
         elif refused:
             probe.error = NOBODY if has_place else NO_PLACE
 
-    by_daemon = await ports.embedded.examine(pb.NetworkExamination(service_id=service_id))
-    by_kernel = await probe_ports(services if ports.uses_kernel else [], service_id, ask)
+    by_daemon = await ports.embedded.diagnose(pb.NetworkExamination(service_id=service_id))
+    by_kernel = await probe_ports(services if ports.uses_kernel else [], service_id, send_request)
     return pb.NetworkReport(
         asked_ports=True,
         ports=[*by_daemon.ports, *by_kernel.ports],

@@ -25,14 +25,14 @@ class Reservation:
 
     def replace(self, ports: Iterable[pb.PortConfig]) -> None:
         """Reserves these ports, and no others. Leaves out those that a program has already."""
-        wanted = {
+        desired = {
             (_KINDS[port.protocol], port.host_ip or ANYWHERE, port.published_port)
             for port in ports
             if port.protocol in _KINDS
         }
-        for each in self._sockets.keys() - wanted:
+        for each in self._sockets.keys() - desired:
             self._sockets.pop(each).close()
-        for kind, host, number in wanted - self._sockets.keys():
+        for kind, host, number in desired - self._sockets.keys():
             # It never listens: a client that gets here is refused.
             bound = socket.socket(socket.AF_INET, kind)
             try:

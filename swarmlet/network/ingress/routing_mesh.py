@@ -32,9 +32,9 @@ from swarmlet.api.port_targets import routed_ports, with_targets
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
 from swarmlet.network.ingress.ipvs import IPVS
-from swarmlet.network.ingress.namespace import INNER_END, HostSide, Inside, Names
+from swarmlet.network.ingress.namespace import INNER_END, HostSide, Names, NamespaceSide
 from swarmlet.network.ingress.nftables import NFTABLES
-from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace, scratch
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.port_probes import is_here
@@ -130,7 +130,7 @@ class Ingress:
         self._link = names.link
         self._host = Namespace(host)
         self._backend = backend
-        self._outside, self._within = HostSide(names, backend.guard(names.link)), Inside(names)
+        self._outside, self._within = HostSide(names, backend.guard(names.link)), NamespaceSide(names)
         self._inside: Namespace | None = None
         self._host_rules: HostRules | None = None
         self._inner_rules: InnerRules | None = None
@@ -150,27 +150,27 @@ class Ingress:
         has.
         """
         known = self._ports
-        wanted = {}
+        desired = {}
         for key, port in ports.items():
             now = port if network is not None else replace(port, targets=(), draining=())
             # Keep the same object for the same port, so that later comparisons are quick.
-            wanted[key] = known[key] if known.get(key) == now else now
+            desired[key] = known[key] if known.get(key) == now else now
         repaired = 0
         if verify or self._inside is None:
             repaired += await self._settle()
         if verify or network != self._network:
             repaired += await self._plug(network, was_there=network == self._network)
-        repaired += await self._namespace().run(partial(self._write_inner, network, wanted, verify=verify))
-        repaired += await self._host.run(partial(self._write_host, wanted, verify=verify))
+        repaired += await self._namespace().run(partial(self._write_inner, network, desired, verify=verify))
+        repaired += await self._host.run(partial(self._write_host, desired, verify=verify))
         if not self._is_alone:
             await self._namespace().run(partial(self._leave_others, inside=True))
             await self._host.run(partial(self._leave_others, inside=False))
             self._is_alone = True
-        changed = [(known.get(key), wanted.get(key)) for key in known.keys() | wanted.keys()]
+        changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
         await self._forget_flows(changed)
         await self._reset_connections(changed)
-        self._ports = wanted
+        self._ports = desired
         return repaired
 
     async def traffic(self, services: Mapping[str, str]) -> Mapping[tuple[str, str], Traffic]:
@@ -284,8 +284,8 @@ class Ingress:
                 by_link[port.number] = partial(_is_published, now)
                 to_tasks[port.number] = _staying(before, now)
         if by_link:
-            await self._host.run(lambda: flows.forget_published(by_link, INNER_END.ip))
-            await self._namespace().run(lambda: flows.forget_ports(to_tasks))
+            await self._host.run(lambda: conntrack.forget_published(by_link, INNER_END.ip))
+            await self._namespace().run(lambda: conntrack.forget_ports(to_tasks))
 
     async def _reset_connections(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
         """Resets connections to tasks that are gone, whose clients would else wait a quarter of an hour.
@@ -300,12 +300,12 @@ class Ingress:
             and (before is None or before.backends - now.backends)
         }
         if stay:
-            await self._namespace().run(lambda: flows.reset_ports(stay))
+            await self._namespace().run(lambda: conntrack.reset_ports(stay))
 
 
-def _is_published(port: Forward | None, asked: IPv4Address) -> bool:
+def _is_published(port: Forward | None, requested: IPv4Address) -> bool:
     """In the host's namespace: whether clients who send to this address reach the port."""
-    return port is not None and port.host_address in (None, asked) and is_here(str(asked))
+    return port is not None and port.host_address in (None, requested) and is_here(str(requested))
 
 
 def _staying(before: Forward | None, now: Forward | None) -> Collection[tuple[IPv4Address, int]]:

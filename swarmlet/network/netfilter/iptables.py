@@ -24,8 +24,8 @@ from swarmlet.network.netfilter.rulestate import RuleState, rule_state
 from swarmlet.network.virtual_services import BalancerFailed
 
 _VARIANTS = ("iptables", "iptables-nft", "iptables-legacy")
-_COMMAND_SECONDS_MAX = 60.0
-_LOCK_SECONDS_MAX = 10
+_COMMAND_TIMEOUT_SECONDS = 60.0
+_LOCK_TIMEOUT_SECONDS = 10
 _ERROR_TEXT_MAX = 500
 _HOOKS = "PREROUTING|INPUT|FORWARD|OUTPUT|POSTROUTING"
 
@@ -89,11 +89,11 @@ class Iptables:
         """
         if self._present is None:
             self.read()
-        present, self._present, self._tables = self._present or {}, None, None
+        current, self._present, self._tables = self._present or {}, None, None
         refusal: FailedPrecondition | None = None
         for variant in _VARIANTS if self._variant is None else (self._variant,):
             try:
-                self._restore(variant, self._replacement(tables, present.get(variant, ())))
+                self._restore(variant, self._replacement(tables, current.get(variant, ())))
             except FailedPrecondition as error:
                 # A kernel without nf_tables for IPv4 reads as empty and refuses the first write.
                 refusal = refusal or error
@@ -108,13 +108,13 @@ class Iptables:
         """Removes the chains from these tables. Returns what was there. Idempotent."""
         there = self.read()
         self._tables = None
-        for variant, present in (self._present or {}).items():
-            if not present:
+        for variant, current in (self._present or {}).items():
+            if not current:
                 continue
             text = []
             for each in tables:
                 table, _, chain = self._place(each)
-                text += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, present)]
+                text += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, current)]
                 text += [f"-X {chain}", "COMMIT"]
             self._restore(variant, "\n".join(text) + "\n")
         self._present = None
@@ -123,20 +123,20 @@ class Iptables:
     def _listed(self) -> dict[str, frozenset[str]]:
         if self._variant is not None:
             return {self._variant: self._saved(self._variant)}
-        present = {}
+        current = {}
         for variant in _VARIANTS:
             with suppress(FailedPrecondition):
-                present[variant] = self._saved(variant)
-        return present
+                current[variant] = self._saved(variant)
+        return current
 
-    def _replacement(self, tables: Mapping[str, Rules], present: Iterable[str]) -> str:
+    def _replacement(self, tables: Mapping[str, Rules], current: Iterable[str]) -> str:
         lines = []
-        for each, wanted in tables.items():
+        for each, desired in tables.items():
             table, hook, chain = self._place(each)
             # This line creates our chain, or empties an existing one.
-            lines += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, present)]
-            lines += [f"-A {chain} {rule}" for rule in wanted.rules]
-            lines += [f"-I {hook} {wanted.condition} -j {chain}", "COMMIT"]
+            lines += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, current)]
+            lines += [f"-A {chain} {rule}" for rule in desired.rules]
+            lines += [f"-I {hook} {desired.condition} -j {chain}", "COMMIT"]
         return "\n".join(lines) + "\n"
 
     def _place(self, name: str) -> tuple[str, str, str]:
@@ -144,11 +144,11 @@ class Iptables:
         table, _, hook = name.partition(" ")
         return table, hook or self._hook, f"{self._chain}-{hook}" if hook else self._chain
 
-    def _without_jumps(self, name: str, present: Iterable[str]) -> list[str]:
+    def _without_jumps(self, name: str, current: Iterable[str]) -> list[str]:
         """The commands that remove our jumps from a built-in chain."""
         table, hook, _ = self._place(name)
         before = f"{table} -A {hook} "
-        return [f"-D {hook} {rule[len(before) :]}" for rule in present if rule.startswith(before)]
+        return [f"-D {hook} {rule[len(before) :]}" for rule in current if rule.startswith(before)]
 
     def _saved(self, variant: str) -> frozenset[str]:
         found = set()
@@ -161,7 +161,7 @@ class Iptables:
         return frozenset(found)
 
     def _restore(self, variant: str, text: str) -> None:
-        _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_SECONDS_MAX)], text)
+        _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_TIMEOUT_SECONDS)], text)
 
 
 def has_iptables() -> bool:
@@ -179,12 +179,12 @@ def _run(command: Sequence[str], text: str) -> str:
             # Comments in other programs' rules may not be UTF-8.
             errors="surrogateescape",
             check=False,
-            timeout=_COMMAND_SECONDS_MAX,
+            timeout=_COMMAND_TIMEOUT_SECONDS,
         )
     except FileNotFoundError as error:
         raise FailedPrecondition(f"{command[0]} is missing; install the package iptables") from error
     except subprocess.TimeoutExpired as error:
-        raise BalancerFailed(f"{command[0]} did not end within {_COMMAND_SECONDS_MAX:.0f} s") from error
+        raise BalancerFailed(f"{command[0]} did not end within {_COMMAND_TIMEOUT_SECONDS:.0f} s") from error
     if done.returncode != 0:
         why = " ".join(done.stderr.split())[:_ERROR_TEXT_MAX]
         raise BalancerFailed(f"{command[0]} refused a change: {why}")

@@ -29,12 +29,12 @@ def generation() -> int:
     """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
-            answer = kernel.get(_GET_GENERATION, encode(nft_gen_msg))
+            response = kernel.get(_GET_GENERATION, encode(nft_gen_msg))
     except OSError as error:
         raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
-    if answer is None:
+    if response is None:
         raise BalancerFailed("nftables did not return its generation")
-    return int(decode(nft_gen_msg, answer).get_attr("NFTA_GEN_ID"))
+    return int(decode(nft_gen_msg, response).get_attr("NFTA_GEN_ID"))
 
 
 class Generations:
@@ -92,7 +92,7 @@ class Nft:
             raise BalancerFailed(f"nftables refused a change: {self._error()}")
         self._drop_cache()
 
-    def write_anew(self, table: str, commands: str) -> int:
+    def rewrite(self, table: str, commands: str) -> int:
         """Writes a table, such as "ip example", in place of the present one.
 
         `commands` name the table in every line. A packet on its way during the change would find neither the

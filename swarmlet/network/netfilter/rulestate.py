@@ -85,16 +85,16 @@ def _entries(descriptor: int, table: bytes) -> bytes:
     for _ in range(_TRIES):
         info = _option(descriptor, _GET_INFO, table.ljust(_INFO_BYTES, b"\0"))
         (size,) = struct.unpack_from("I", info, _SIZE_AT)
-        asked = struct.pack("32sI", table, size).ljust(_ENTRIES_AT + size, b"\0")
+        requested = struct.pack("32sI", table, size).ljust(_ENTRIES_AT + size, b"\0")
         with suppress(BlockingIOError):
-            return _option(descriptor, _GET_ENTRIES, asked)[_ENTRIES_AT:]
+            return _option(descriptor, _GET_ENTRIES, requested)[_ENTRIES_AT:]
     raise OSError(errno.EAGAIN, f"the table {table.decode()} kept changing while it was read")
 
 
-def _option(descriptor: int, option: int, asked: bytes) -> bytes:
+def _option(descriptor: int, option: int, requested: bytes) -> bytes:
     """Python's `getsockopt` cannot pass data to the kernel, which these options need."""
-    buffer = ctypes.create_string_buffer(asked, len(asked))
-    length = ctypes.c_uint(len(asked))
+    buffer = ctypes.create_string_buffer(requested, len(requested))
+    length = ctypes.c_uint(len(requested))
     if _libc.getsockopt(descriptor, socket.IPPROTO_IP, option, buffer, ctypes.byref(length)) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

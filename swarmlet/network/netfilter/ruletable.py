@@ -17,7 +17,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import structlog
 
-from swarmlet.network.netfilter import nft_elements as elements
+from swarmlet.network.netfilter import nft_elements
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.virtual_services import Address, BalancerFailed
 
@@ -102,7 +102,7 @@ class RuleTable(Generic[K, V]):
         """Old elements that stay in the kernel until the next change, see `elements.is_led_to`."""
         self._listed: frozenset[str] = frozenset()
 
-    def write(self, commands: str, wanted: Mapping[K, V], *, verify: bool = False) -> int:
+    def write(self, commands: str, desired: Mapping[K, V], *, verify: bool = False) -> int:
         """Makes these the table's rules and elements. Raises BalancerFailed.
 
         `commands`: add maps, sets, chains and rules to an empty table. With `verify`, repairs what another
@@ -114,26 +114,28 @@ class RuleTable(Generic[K, V]):
             if repaired:
                 log.warning("repairing rules", table=self._table, places=repaired)
                 self._known = None
-        if not self._change(commands, wanted):
-            self._write_all(commands, wanted)
+        if not self._change(commands, desired):
+            self._write_all(commands, desired)
         return repaired
 
-    def _change(self, commands: str, wanted: Mapping[K, V]) -> bool:
+    def _change(self, commands: str, desired: Mapping[K, V]) -> bool:
         """Writes only what differs; False if the table has to be written anew."""
         known = self._known
         if known is None:
             return False
-        different = [key for key in known.keys() | wanted.keys() if _differ(known.get(key), wanted.get(key))]
+        different = [
+            key for key in known.keys() | desired.keys() if _differ(known.get(key), desired.get(key))
+        ]
         try:
             if not self._add_rules(commands):
                 return False
             if different:
                 before = self._elements_of(known[key] for key in different if key in known)
-                self._exchange(before, self._elements_of(wanted[key] for key in different if key in wanted))
+                self._exchange(before, self._elements_of(desired[key] for key in different if key in desired))
         except BalancerFailed:
             # The kernel does not have what was written.
             return False
-        self._known = dict(wanted)
+        self._known = dict(desired)
         return True
 
     def _add_rules(self, commands: str) -> bool:
@@ -154,13 +156,13 @@ class RuleTable(Generic[K, V]):
         left = {
             element: value
             for element, value in before.items()
-            if element not in after and elements.is_led_to(element.name)
+            if element not in after and nft_elements.is_led_to(element.name)
         }
         # Elements that stay are not touched: they may have counters.
         out = [_packed(e, value) for e, value in held.items() if e not in left and after.get(e) != value]
         into = [_packed(element, value) for element, value in after.items() if held.get(element) != value]
         self._generations.transact(
-            self._table, lambda: elements.exchange(self.name, out, into, family=self._family)
+            self._table, lambda: nft_elements.exchange(self.name, out, into, family=self._family)
         )
         self._left = left
 
@@ -190,18 +192,18 @@ class RuleTable(Generic[K, V]):
     def close(self) -> None:
         self._nft.close()
 
-    def _write_all(self, commands: str, wanted: Mapping[K, V]) -> None:
+    def _write_all(self, commands: str, desired: Mapping[K, V]) -> None:
         self._known = None
         text = [commands]
         by_name: dict[str, list[str]] = defaultdict(list)
-        for element, value in self._elements_of(wanted.values()).items():
+        for element, value in self._elements_of(desired.values()).items():
             by_name[element.name].append(_text(element.key) + (f" : {_text(value)}" if value else ""))
         for name, each in by_name.items():
             text.append(f"add element {self._table} {name} {{ {', '.join(each)} }}")
         self._generations.assume(self._table)
-        self._generations.transact(self._table, lambda: self._nft.write_anew(self._table, "\n".join(text)))
+        self._generations.transact(self._table, lambda: self._nft.rewrite(self._table, "\n".join(text)))
         self._learn_rules(commands)
-        self._known, self._left = dict(wanted), {}
+        self._known, self._left = dict(desired), {}
 
     def _learn_rules(self, commands: str) -> None:
         """Notes how nftables lists the rules just written, which differs from version to version."""
@@ -242,7 +244,7 @@ def _as_listed(elements: Elements) -> set[tuple[str, str, str]]:
     return {(element.name, _text(element.key), _text(value)) for element, value in elements.items()}
 
 
-def _packed(element: ElementKey, value: tuple[Word, ...]) -> elements.Element:
+def _packed(element: ElementKey, value: tuple[Word, ...]) -> nft_elements.Element:
     key = b"".join(word.packed for word in element.key)
     if not value:
         return element.name, key, b""

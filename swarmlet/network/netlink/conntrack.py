@@ -84,23 +84,23 @@ def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
     whole table, flows of all namespaces included (10 ms on a large machine).
     """
     for family, version in ((socket.AF_INET, 4), (socket.AF_INET6, 6)):
-        wanted = {
+        desired = {
             (vip.packed, backend.packed)
             for vip, backends in inactive.items()
             if vip.version == version
             for backend in backends
         }
-        addresses = {address for address, _ in wanted}
-        _forget(partial(_leads_there, wanted), addresses, family, _OF_UDP, _UNANSWERED)
+        addresses = {address for address, _ in desired}
+        _forget(partial(_leads_there, desired), addresses, family, _OF_UDP, _UNANSWERED)
 
 
 def reset(stay: Mapping[Address, Collection[Address]]) -> None:
     """Removes connections to these virtual IPs, except those to one of the backends given for each."""
-    wanted = {vip.packed: {each.packed for each in backends} for vip, backends in stay.items()}
+    desired = {vip.packed: {each.packed for each in backends} for vip, backends in stay.items()}
 
     def is_orphaned(flow: _Flow) -> bool:
         vip, backend = flow.ends
-        return flow.is_connection and vip in wanted and backend not in wanted[vip]
+        return flow.is_connection and vip in desired and backend not in desired[vip]
 
     for family in {socket.AF_INET if vip.version == 4 else socket.AF_INET6 for vip in stay}:
         _forget(is_orphaned, _OPEN, family, _ASSURED)
@@ -108,25 +108,25 @@ def reset(stay: Mapping[Address, Collection[Address]]) -> None:
 
 def reset_ports(stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]]) -> None:
     """As `reset`, for published ports by protocol and number."""
-    wanted = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+    desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
 
     def is_orphaned(flow: _Flow) -> bool:
         port, leads_to = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
-        return flow.is_connection and port in wanted and leads_to not in wanted[port]
+        return flow.is_connection and port in desired and leads_to not in desired[port]
 
     _forget(is_orphaned, _OPEN, socket.AF_INET, _ASSURED)
 
 
 def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]]) -> None:
     """Removes UDP flows to these ports, except those to one of the backends given for the port."""
-    wanted = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+    desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
 
     def is_elsewhere(flow: _Flow) -> bool:
         is_of_udp = flow.protocol == socket.IPPROTO_UDP
         leads_to = flow.ends[1], flow.answering_port
-        return is_of_udp and flow.port in wanted and leads_to not in wanted[flow.port]
+        return is_of_udp and flow.port in desired and leads_to not in desired[flow.port]
 
-    numbers = {port.to_bytes(2, "big") for port in wanted}
+    numbers = {port.to_bytes(2, "big") for port in desired}
     _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
 
 
@@ -140,19 +140,19 @@ def forget_published(is_published: Mapping[int, Callable[[IPv4Address], bool]], 
     def is_elsewhere(flow: _Flow) -> bool:
         if flow.protocol != socket.IPPROTO_UDP or flow.port not in is_published:
             return False
-        asked, answering = flow.ends
-        return is_published[flow.port](IPv4Address(asked)) != (answering == place.packed)
+        requested, answering = flow.ends
+        return is_published[flow.port](IPv4Address(requested)) != (answering == place.packed)
 
     numbers = {port.to_bytes(2, "big") for port in is_published}
     _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
 
 
-def forget_sockets(asked: IPv4Address, answering: IPv4Address, port: int) -> None:
-    """Removes UDP flows to `asked` that lead to another socket of `answering` than the one at `port`."""
+def forget_sockets(requested: IPv4Address, answering: IPv4Address, port: int) -> None:
+    """Removes UDP flows to `requested` that lead to another socket of `answering` than the one at `port`."""
 
     def is_elsewhere(flow: _Flow) -> bool:
         is_of_udp = flow.protocol == socket.IPPROTO_UDP
-        leads_there = flow.ends == (asked.packed, answering.packed)
+        leads_there = flow.ends == (requested.packed, answering.packed)
         return is_of_udp and leads_there and flow.answering_port != port
 
     _forget(is_elsewhere, {answering.packed}, socket.AF_INET, _OF_UDP)

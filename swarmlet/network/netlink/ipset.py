@@ -68,10 +68,10 @@ class IpSet(Generic[K]):
         self._kind = kind
         self._listed: tuple[list[bytes], dict[K, int]] = [], {}
         """The kernel's last listing and its entries. It rarely changes, and decoding is slow."""
-        asked = _message(_TYPE, TYPENAME=kind.name, FAMILY=socket.AF_INET)
+        requested = _message(_TYPE, TYPENAME=kind.name, FAMILY=socket.AF_INET)
         try:
             with RouteSocket(NETLINK_NETFILTER) as kernel:
-                known = kernel.get(_TYPE, asked)
+                known = kernel.get(_TYPE, requested)
         except OSError:
             known = None
         if known is None or _decoded(_TYPE, known).get_attr("IPSET_ATTR_REVISION") < kind.revision:

@@ -264,10 +264,10 @@ class IpvsSocket:
         a node has all services of its networks, and changes wait meanwhile.
         """
         try:
-            answers = self._kernel.dump(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_SERVICE))
+            responses = self._kernel.dump(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_SERVICE))
         except OSError as error:
             raise BalancerFailed(f"cannot read IPVS's counters: {error}") from error
-        return (attributes(attributes(answer, _HEADER_BYTES)[_SERVICE]) for answer in answers)
+        return (attributes(attributes(response, _HEADER_BYTES)[_SERVICE]) for response in responses)
 
 
 def _message(message_class: type, command: int, **attrs: object) -> Command:

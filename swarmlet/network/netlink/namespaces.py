@@ -110,12 +110,12 @@ def release(path: Path) -> None:
 
 def holds(path: Path, namespace_fd: int) -> bool:
     """Whether the file holds that namespace."""
-    wanted = os.fstat(namespace_fd)
+    desired = os.fstat(namespace_fd)
     try:
         found = path.stat()
     except FileNotFoundError:
         return False
-    return (found.st_dev, found.st_ino) == (wanted.st_dev, wanted.st_ino)
+    return (found.st_dev, found.st_ino) == (desired.st_dev, desired.st_ino)
 
 
 def is_sandbox(path: Path) -> bool:

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
-from swarmlet.network.netlink import fdb as entries
-from swarmlet.network.netlink import links
+from swarmlet.network.netlink import fdb, links
 from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry, address_text, mac_text
 from swarmlet.network.netlink.links import Link, VxlanSettings
 from swarmlet.network.netlink.rtnetlink import Call, Change
@@ -58,7 +57,7 @@ def entries_of(peers: Iterable[OverlayPeer]) -> Entries:
     return Entries(forwarding, neighbours)
 
 
-class Turn(NamedTuple):
+class EntryDiff(NamedTuple):
     """The entries that differ from one set of peers to the next, before and after."""
 
     before: Entries
@@ -75,7 +74,7 @@ class Turn(NamedTuple):
         return Entries(forwarding, neighbours)
 
 
-def turn_between(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> Turn:
+def turn_between(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> EntryDiff:
     """`entries` are those of `before`."""
     differing = before ^ after
     macs = {peer.mac for peer in differing}
@@ -85,7 +84,7 @@ def turn_between(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Ent
         peer for peer in after if peer.mac in macs or (addresses and peer.address in addresses)
     )
     of = entries_of(differing)
-    return Turn(
+    return EntryDiff(
         Entries(
             _restricted(entries.forwarding, of.forwarding), _restricted(entries.neighbours, of.neighbours)
         ),
@@ -122,7 +121,7 @@ class Devices(NamedTuple):
     """Name -> MAC, as text, of every attachment. Other ports are removed."""
 
 
-def device_steps(wanted: Devices, found: Mapping[str, Link]) -> list[Step]:
+def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
     """The repairs, in the order in which they are to be made. Those that depend on a missing device follow
     only once it exists."""
     steps: list[Step] = []
@@ -138,31 +137,33 @@ def device_steps(wanted: Devices, found: Mapping[str, Link]) -> list[Step]:
             steps.append(Step("bridge", "the bridge has multicast snooping on", off, True))
         if not bridge.up:
             steps.append(Step("bridge", "the bridge is down", links.set_up(bridge), True))
-    wrong = "the VXLAN device is missing" if vxlan is None else _wrong_vxlan(wanted, vxlan)
+    wrong = "the VXLAN device is missing" if vxlan is None else _wrong_vxlan(desired, vxlan)
     if wrong:
         if vxlan is not None:
             steps.append(Step("vxlan", wrong, links.delete_link(vxlan), False))
-        made = links.make_vxlan(VXLAN, wanted.vxlan, DEVICE_MTU, wanted.namespace_fd)
+        made = links.make_vxlan(VXLAN, desired.vxlan, DEVICE_MTU, desired.namespace_fd)
         steps.append(Step("vxlan", wrong, made, True, VXLAN, on_host=True))
     elif vxlan is not None:
         steps += _port_steps("vxlan", vxlan, bridge, flooding=True)
-    for name, mac in wanted.ports.items():
+    for name, mac in desired.ports.items():
         if name in found:
             steps += _port_steps("port", found[name], bridge, flooding=False, of=mac)
-    for name in sorted(found.keys() - wanted.ports.keys()):
+    for name in sorted(found.keys() - desired.ports.keys()):
         if name.startswith(PORT_PREFIX):
             text = f"{name} is attached and belongs to no container"
             steps.append(Step("port", text, links.delete_link(found[name]), False))
     return steps
 
 
-def _wrong_vxlan(wanted: Devices, found: Link) -> str:
+def _wrong_vxlan(desired: Devices, found: Link) -> str:
     if found.vxlan is None:
         return f"{VXLAN} is not a VXLAN device"
-    if found.vxlan != wanted.vxlan:
-        names = (n for n, a, b in zip(wanted.vxlan._fields, wanted.vxlan, found.vxlan, strict=True) if a != b)
+    if found.vxlan != desired.vxlan:
+        names = (
+            n for n, a, b in zip(desired.vxlan._fields, desired.vxlan, found.vxlan, strict=True) if a != b
+        )
         return f"the VXLAN device has another {', '.join(names)}"
-    if found.other_namespace != wanted.underlay:
+    if found.other_namespace != desired.underlay:
         return "the VXLAN device sends its packets through another namespace"
     return ""
 
@@ -185,32 +186,32 @@ def _port_steps(
 
 
 def forwarding_steps(
-    link: int, wanted: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+    link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
     """Repairs the VXLAN device's own entries. `drift`: whether other programs made the differences."""
-    present: dict[bytes, list[Entry]] = {}
+    current: dict[bytes, list[Entry]] = {}
     for entry in found:
         if entry.link == link:
-            present.setdefault(entry.mac, []).append(entry)
+            current.setdefault(entry.mac, []).append(entry)
     steps: list[Step] = []
-    for mac, several in present.items():
-        if len(several) == 1 and several[0].address == wanted.get(mac) and _stays(several[0]):
+    for mac, several in current.items():
+        if len(several) == 1 and several[0].address == desired.get(mac) and _stays(several[0]):
             continue
-        replaced = len(several) == 1 and mac in wanted and _stays(several[0])
+        replaced = len(several) == 1 and mac in desired and _stays(several[0])
         for entry in several:
-            if replaced or (entry.address == wanted.get(mac) and _stays(entry)):
+            if replaced or (entry.address == desired.get(mac) and _stays(entry)):
                 continue
             text = f"unexpected FDB entry for {mac_text(mac)} to {address_text(entry.address)}"
             # An entry that is written again below counts only there.
-            counts = drift and entry.address != wanted.get(mac)
-            steps.append(Step("fdb", text, entries.remove_entry(entry), counts))
-    for mac, vtep in wanted.items():
-        there = [entry.address for entry in present.get(mac, ()) if _stays(entry)]
+            counts = drift and entry.address != desired.get(mac)
+            steps.append(Step("fdb", text, fdb.remove_entry(entry), counts))
+    for mac, vtep in desired.items():
+        there = [entry.address for entry in current.get(mac, ()) if _stays(entry)]
         if vtep in there:
             continue
         instead = f"; it goes to {address_text(there[0])}" if there else ""
         text = f"no FDB entry for {mac_text(mac)} to {address_text(vtep)}{instead}"
-        steps.append(Step("fdb", text, entries.forward_to_vtep(link, mac, vtep), drift))
+        steps.append(Step("fdb", text, fdb.forward_to_vtep(link, mac, vtep), drift))
     return steps
 
 
@@ -219,22 +220,22 @@ def _stays(entry: Entry) -> bool:
 
 
 def neighbour_steps(
-    link: int, wanted: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+    link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
     """`drift`: as for `forwarding_steps`."""
-    present = {entry.address: entry for entry in found}
+    current = {entry.address: entry for entry in found}
     steps: list[Step] = []
-    for address, entry in present.items():
-        if address not in wanted:
+    for address, entry in current.items():
+        if address not in desired:
             text = f"unexpected neighbour {address_text(address)}"
-            steps.append(Step("neighbour", text, entries.remove_entry(entry), drift))
-    for address, mac in wanted.items():
-        there = present.get(address)
+            steps.append(Step("neighbour", text, fdb.remove_entry(entry), drift))
+    for address, mac in desired.items():
+        there = current.get(address)
         if there is not None and there.mac == mac and there.state == PERMANENT:
             continue
         instead = f"; it has {mac_text(there.mac)}" if there is not None and there.mac else ""
         text = f"no neighbour {address_text(address)} with {mac_text(mac)}{instead}"
-        steps.append(Step("neighbour", text, entries.add_neighbour(link, address, mac), drift))
+        steps.append(Step("neighbour", text, fdb.add_neighbour(link, address, mac), drift))
     return steps
 
 
@@ -245,49 +246,49 @@ def port_entry_steps(
     -> MAC of the container. `new`: indexes of ports that were not there before."""
     devices = {link.index for link in ours}
     own = {link.mac for link in ours}
-    wanted = set(ports.items())
+    desired = set(ports.items())
     there: set[tuple[int, bytes]] = set()
     steps: list[Step] = []
     for entry in found:
         leads = entry.state & NOARP and not entry.state & PERMANENT and entry.exact
-        if (entry.link, entry.mac) in wanted and leads:
+        if (entry.link, entry.mac) in desired and leads:
             there.add((entry.link, entry.mac))
         elif entry.link in devices and not (entry.state & PERMANENT and entry.mac in own):
             text = f"the bridge has an unexpected entry for {mac_text(entry.mac)}"
-            steps.append(Step("bridge_fdb", text, entries.remove_entry(entry), entry.link not in new))
-    for link, mac in sorted(wanted - there):
+            steps.append(Step("bridge_fdb", text, fdb.remove_entry(entry), entry.link not in new))
+    for link, mac in sorted(desired - there):
         text = f"the bridge does not know that {mac_text(mac)} is behind its port"
-        steps.append(Step("bridge_fdb", text, entries.forward_to_port(link, mac), link not in new))
+        steps.append(Step("bridge_fdb", text, fdb.forward_to_port(link, mac), link not in new))
     return steps
 
 
 def address_steps(
-    link: int, wanted: frozenset[Interface], found: Iterable[Interface], *, drift: bool
+    link: int, desired: frozenset[Interface], found: Iterable[Interface], *, drift: bool
 ) -> list[Step]:
     """`drift`: as for `forwarding_steps`."""
-    present = frozenset(found)
+    current = frozenset(found)
     extra = [
         Step(
             "address",
             f"the bridge has the unexpected address {address}",
-            entries.remove_address(link, address),
+            fdb.remove_address(link, address),
             drift,
         )
-        for address in present - wanted
+        for address in current - desired
     ]
     missing = [
-        Step("address", f"the bridge lacks {address}", entries.add_address(link, address), drift)
-        for address in wanted - present
+        Step("address", f"the bridge lacks {address}", fdb.add_address(link, address), drift)
+        for address in desired - current
     ]
     return extra + missing
 
 
-def changes_of(link: int, turn: Turn) -> list[Change]:
+def changes_of(link: int, turn: EntryDiff) -> list[Change]:
     """The changes from the last sync to this one, without reading the kernel."""
     (forwarding, neighbours), (new_forwarding, new_neighbours) = turn
     return [
-        *(entries.stop_forwarding(link, mac, forwarding[mac]) for mac in forwarding.keys() - new_forwarding),
-        *(entries.remove_neighbour(link, address) for address in neighbours.keys() - new_neighbours),
-        *(entries.forward_to_vtep(link, *entry) for entry in new_forwarding.items() - forwarding.items()),
-        *(entries.add_neighbour(link, *entry) for entry in new_neighbours.items() - neighbours.items()),
+        *(fdb.stop_forwarding(link, mac, forwarding[mac]) for mac in forwarding.keys() - new_forwarding),
+        *(fdb.remove_neighbour(link, address) for address in neighbours.keys() - new_neighbours),
+        *(fdb.forward_to_vtep(link, *entry) for entry in new_forwarding.items() - forwarding.items()),
+        *(fdb.add_neighbour(link, *entry) for entry in new_neighbours.items() - neighbours.items()),
     ]

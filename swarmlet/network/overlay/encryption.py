@@ -67,7 +67,7 @@ class Peering:
     """None: not known yet. Until then, what a predecessor left is used."""
 
 
-class WantedStates(NamedTuple):
+class DesiredStates(NamedTuple):
     reading: Sequence[State]
     sending: Sequence[State]
 
@@ -98,7 +98,7 @@ def state_of(source: IPv4Address, destination: IPv4Address, clock: int, secret: 
     return State(source, destination, spi_of(source, clock), key)
 
 
-def wanted_states(peering: Peering) -> WantedStates:
+def desired_states(peering: Peering) -> DesiredStates:
     reading: list[State] = []
     sending: list[State] = []
     keys = peering.keys
@@ -107,23 +107,23 @@ def wanted_states(peering: Peering) -> WantedStates:
             reading.append(state_of(other, peering.own, clock, secret))
             if keys is not None and clock == keys.primary:
                 sending.append(state_of(peering.own, other, clock, secret))
-    return WantedStates(reading, sending)
+    return DesiredStates(reading, sending)
 
 
 def state_steps(
-    wanted: WantedStates, before: WantedStates | None, found: Iterable[State], *, settle: bool
+    desired: DesiredStates, before: DesiredStates | None, found: Iterable[State], *, settle: bool
 ) -> list[Step]:
     """In the order in which they are to be done: receiving comes before sending.
 
     `before`: what the last call wanted; None: not known. Without `settle`, replaced states for sending stay
     until the next call, for packets that are still on their way through them.
     """
-    present = {_place(state): state for state in found}
+    current = {_place(state): state for state in found}
     known = {_place(state): state for state in (*before.reading, *before.sending)} if before else {}
     steps: list[Step] = []
     fresh: set[tuple[IPv4Address, IPv4Address]] = set()
-    for state in (*wanted.reading, *wanted.sending):
-        there = present.pop(_place(state), None)
+    for state in (*desired.reading, *desired.sending):
+        there = current.pop(_place(state), None)
         if there is not None and _same_key(there, state):
             continue
         removal = [xfrm.remove_state(there)] if there is not None else []
@@ -131,8 +131,8 @@ def state_steps(
         drift = known.get(_place(state)) == state
         steps.append(Step("xfrm_state", text, [*removal, xfrm.add_state(state)], drift))
         fresh.add((state.source, state.destination))
-    replaced = {(state.source, state.destination) for state in wanted.sending}
-    for place, state in present.items():
+    replaced = {(state.source, state.destination) for state in desired.sending}
+    for place, state in current.items():
         direction = (state.source, state.destination)
         if direction in replaced and (direction in fresh or not settle):
             continue
@@ -141,19 +141,19 @@ def state_steps(
     return steps
 
 
-def use_of(keys: EncryptionKeys, wanted: WantedStates, found: Iterable[State]) -> KeyUse:
+def use_of(keys: EncryptionKeys, desired: DesiredStates, found: Iterable[State]) -> KeyUse:
     """To be called when all wanted states exist. `found`: those listed before, with their packet counts."""
-    sending = set(wanted.sending)
+    sending = set(desired.sending)
     is_worn = any(state.sent > xfrm.PACKETS_MAX // 2 for state in found if state in sending)
     return KeyUse(max(keys.secrets, default=0), keys.primary if is_worn else 0)
 
 
 def policy_steps(found: Iterable[tuple[Policy, bool]], *, drift: bool) -> list[Step]:
-    present = dict(found)
+    current = dict(found)
     missing = [
         Step("xfrm_policy", f"encryption is not required for {each}", [xfrm.set_policy(each)], drift)
         for each in _POLICIES
-        if not present.get(each)
+        if not current.get(each)
     ]
     extra = [
         Step(
@@ -162,7 +162,7 @@ def policy_steps(found: Iterable[tuple[Policy, bool]], *, drift: bool) -> list[S
             [xfrm.remove_policy(each)],
             drift,
         )
-        for each in present
+        for each in current
         if each not in _POLICIES
     ]
     return missing + extra
@@ -181,7 +181,7 @@ class Encryption:
         """Whether `require` has succeeded, and `remove` was not called since."""
         self._peering: Peering | None = None
         """What the kernel has, as far as is known."""
-        self._wanted: WantedStates | None = None
+        self._wanted: DesiredStates | None = None
         """What the last call wanted, whether it succeeded or not."""
         self._may_be_there = True
         self.use = KeyUse()
@@ -213,7 +213,7 @@ class Encryption:
         if peering.keys is None:
             return Repairs()
         if changed or self._wanted is None:
-            self._wanted = wanted_states(peering)
+            self._wanted = desired_states(peering)
         with _doing("setting the keys") as kernel:
             found = xfrm.list_states(kernel)
             done = _do(kernel, state_steps(self._wanted, before, found, settle=verify))
@@ -325,7 +325,7 @@ def _place(state: State) -> tuple[IPv4Address, IPv4Address, int]:
     return state.source, state.destination, state.spi
 
 
-def _same_key(found: State, wanted: State) -> bool:
+def _same_key(found: State, desired: State) -> bool:
     # A kernel under lockdown shows zeros instead of keys.
-    is_hidden = len(found.key) == len(wanted.key) and not any(found.key)
-    return is_hidden or found.key == wanted.key
+    is_hidden = len(found.key) == len(desired.key) and not any(found.key)
+    return is_hidden or found.key == desired.key

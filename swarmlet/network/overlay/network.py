@@ -19,8 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.api.errors import NotFound
-from swarmlet.network.netlink import fdb as entries
-from swarmlet.network.netlink import links
+from swarmlet.network.netlink import fdb, links
 from swarmlet.network.netlink.links import Link, VxlanSettings
 from swarmlet.network.netlink.namespaces import Namespace, hold, holds, is_sandbox, make, release
 from swarmlet.network.netlink.rtnetlink import Call, Change, Refusal, RouteSocket
@@ -92,10 +91,10 @@ class OverlayNetwork(LinkNamespace):
         with failing_as(spec.network_id, "reading what the kernel has"):
             # Differences that remain after this were made by other programs.
             requested = None if last is None else self._change(spec, last)
-            repairs, wanted = requested or (Repairs(), compare.entries_of(spec.peers))
+            repairs, desired = requested or (Repairs(), compare.entries_of(spec.peers))
             if requested is None or verify:
-                repairs += self._mend(spec, wanted, is_first=last is None, drift=requested is not None)
-        self._last = Synced(spec, wanted)
+                repairs += self._mend(spec, desired, is_first=last is None, drift=requested is not None)
+        self._last = Synced(spec, desired)
         return repairs
 
     def stands_at(self, spec: OverlaySpec) -> bool:
@@ -107,16 +106,18 @@ class OverlayNetwork(LinkNamespace):
         with failing_as(spec.network_id, "reading what the kernel has"):
             found = links.list_links(self.kernel)
             devices = self._devices(spec)
-            wanted = compare.entries_of(spec.peers)
+            desired = compare.entries_of(spec.peers)
             steps = compare.device_steps(devices, found)
             if BRIDGE in found and VXLAN in found:
-                steps += self._entry_steps(found, devices, Synced(spec, wanted), set(), drift=False)
-            said = [(step.kind, step.text) for step in steps]
+                steps += self._entry_steps(found, devices, Synced(spec, desired), set(), drift=False)
+            reported = [(step.kind, step.text) for step in steps]
             if not holds(self.path, self.fd):
-                said.append(("namespace", f"{self.path} does not hold the network's namespace"))
-            said += [("setting", f"{path} is not {value}") for path, value in _wrong_settings(spec)]
-            said += [("attachment", f"the interface of {mac} is gone") for mac in self._lost(devices, found)]
-        return [Difference(kind, text) for kind, text in dict.fromkeys(said)]
+                reported.append(("namespace", f"{self.path} does not hold the network's namespace"))
+            reported += [("setting", f"{path} is not {value}") for path, value in _wrong_settings(spec)]
+            reported += [
+                ("attachment", f"the interface of {mac} is gone") for mac in self._lost(devices, found)
+            ]
+        return [Difference(kind, text) for kind, text in dict.fromkeys(reported)]
 
     def attach(self, mac: str, mtu: int) -> str:
         """As Overlays.attach."""
@@ -133,7 +134,7 @@ class OverlayNetwork(LinkNamespace):
                 # So that users recognize it in `ip link`.
                 links.set_alias(port, f"{mac} {IPv4Address(_packed(mac)[2:])}"),
                 links.set_port(port, flooding=False),
-                entries.forward_to_port(port.index, _packed(mac)),
+                fdb.forward_to_port(port.index, _packed(mac)),
             ]
             self._do(settings)
             other = self._other_end(name)
@@ -178,7 +179,7 @@ class OverlayNetwork(LinkNamespace):
             return None
         return Repairs(changed=len(changes)), turn.applied_to(last.entries)
 
-    def _mend(self, spec: OverlaySpec, wanted: Entries, *, is_first: bool, drift: bool) -> Repairs:
+    def _mend(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
         """`drift`: whether other programs made the differences between the entries."""
         mended: Counter[str] = Counter()
         if not holds(self.path, self.fd):
@@ -187,7 +188,7 @@ class OverlayNetwork(LinkNamespace):
         for path, value in _wrong_settings(spec):
             mended["setting"] += _write(path, value)
         found, devices, done, touched = self._mend_devices(spec)
-        steps = self._entry_steps(found, devices, Synced(spec, wanted), touched, drift=drift)
+        steps = self._entry_steps(found, devices, Synced(spec, desired), touched, drift=drift)
         self._do([step.change for step in steps])
         done += steps
         mended.update(step.kind for step in done if step.drift)
@@ -204,10 +205,10 @@ class OverlayNetwork(LinkNamespace):
         touched: set[str] = set()
         for attempt in range(_ROUNDS_MAX):
             found = links.list_links(self.kernel)
-            wanted = self._devices(spec)
-            steps = compare.device_steps(wanted, found)
+            desired = self._devices(spec)
+            steps = compare.device_steps(desired, found)
             if not steps:
-                return found, wanted, done, touched
+                return found, desired, done, touched
             for on_host, some in groupby(steps, key=lambda step: step.on_host):
                 (self._do_on_host if on_host else self._do)([step.change for step in some])
             touched |= {step.touched for step in steps if step.touched}
@@ -222,25 +223,25 @@ class OverlayNetwork(LinkNamespace):
         self,
         found: dict[str, Link],
         devices: compare.Devices,
-        wanted: Synced,
+        desired: Synced,
         touched: set[str],
         *,
         drift: bool,
     ) -> list[Step]:
         bridge, vxlan = found[BRIDGE], found[VXLAN]
-        own, of_bridge = entries.list_forwarding(self.kernel)
-        neighbours = entries.list_neighbours(self.kernel, vxlan.index)
-        addresses = entries.list_addresses(self.kernel, bridge.index)
+        own, of_bridge = fdb.list_forwarding(self.kernel)
+        neighbours = fdb.list_neighbours(self.kernel, vxlan.index)
+        addresses = fdb.list_addresses(self.kernel, bridge.index)
         ports = {found[name].index: _packed(mac) for name, mac in devices.ports.items() if name in found}
         ours = [link for link in found.values() if link.name in (BRIDGE, VXLAN, *devices.ports)]
         new = {link.index for link in ours if touched & {link.name, BRIDGE}}
         # What a new device lacks was not removed by another program.
         on_bridge, on_vxlan = drift and BRIDGE not in touched, drift and VXLAN not in touched
         return [
-            *compare.address_steps(bridge.index, wanted.spec.gateways, addresses, drift=on_bridge),
+            *compare.address_steps(bridge.index, desired.spec.gateways, addresses, drift=on_bridge),
             *compare.port_entry_steps(ports, ours, of_bridge, new),
-            *compare.forwarding_steps(vxlan.index, wanted.entries.forwarding, own, drift=on_vxlan),
-            *compare.neighbour_steps(vxlan.index, wanted.entries.neighbours, neighbours, drift=on_vxlan),
+            *compare.forwarding_steps(vxlan.index, desired.entries.forwarding, own, drift=on_vxlan),
+            *compare.neighbour_steps(vxlan.index, desired.entries.neighbours, neighbours, drift=on_vxlan),
         ]
 
     def _devices(self, spec: OverlaySpec) -> compare.Devices:
@@ -331,10 +332,12 @@ def _packed(mac: str) -> bytes:
 def _wrong_settings(spec: OverlaySpec) -> Iterable[tuple[Path, str]]:
     """Settings of the calling thread's namespace that the kernel has and that are not as intended."""
     # Frames between containers must not go through firewall rules.
-    wanted = {_BRIDGE_SETTINGS / f"bridge-nf-call-{of}": "0" for of in ("iptables", "ip6tables", "arptables")}
+    desired = {
+        _BRIDGE_SETTINGS / f"bridge-nf-call-{of}": "0" for of in ("iptables", "ip6tables", "arptables")
+    }
     without_ipv6 = "0" if any(gateway.version == 6 for gateway in spec.gateways) else "1"
-    wanted |= {_IPV6_SETTINGS / of / "disable_ipv6": without_ipv6 for of in ("all", "default")}
-    return [(path, value) for path, value in wanted.items() if _read(path) not in (None, value)]
+    desired |= {_IPV6_SETTINGS / of / "disable_ipv6": without_ipv6 for of in ("all", "default")}
+    return [(path, value) for path, value in desired.items() if _read(path) not in (None, value)]
 
 
 def _read(path: Path) -> str | None:

@@ -248,10 +248,10 @@ class Overlays:
 
     async def _remove_unwanted(self, specs: Iterable[OverlaySpec], failures: list[OverlayFailed]) -> int:
         """Returns how many were removed."""
-        wanted = {spec.network_id: spec for spec in specs}
+        desired = {spec.network_id: spec for spec in specs}
         gone = 0
         for network_id, network in list(self._networks.items()):
-            spec = wanted.get(network_id)
+            spec = desired.get(network_id)
             if spec is None or network.vxlan != self._vxlan(spec):
                 with _collecting(failures):
                     async with network.lock:
@@ -260,7 +260,7 @@ class Overlays:
                         await asyncio.to_thread(network.close)
                     gone += 1
         held = {self.namespace_name(each.vxlan.vni) for each in self._networks.values()}
-        held |= {self.namespace_name(spec.vni) for spec in wanted.values()}
+        held |= {self.namespace_name(spec.vni) for spec in desired.values()}
         for path in await asyncio.to_thread(self._left_over, held):
             with _collecting(failures):
                 await self._remove_left_over(path)
@@ -294,13 +294,13 @@ class Overlays:
         vteps = {peer.vtep for peer in spec.peers}
         own, host, paths = self._underlay, await self._opened(), self._paths
 
-        def ask() -> None:
+        def send_request() -> None:
             paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
             if own is not None and own not in paths:
                 paths[own] = underlay.own_mtu(host.kernel, own)
 
         with failing_as(spec.network_id, "finding out the MTU of the underlay"):
-            await host.run(ask)
+            await host.run(send_request)
         limits = (paths[of] for of in (*vteps, *([own] if own is not None else [])))
         return underlay.inner_mtu(limits, encrypted=spec.encrypted)
 

@@ -1,7 +1,7 @@
 """The cluster's network driver for the node's engine: containers get their ends on overlay networks.
 
 `plugin.server` translates the engine's calls into those of `OverlayDriver`. Containers that do not belong to
-a task are called guests.
+a task are called standalone containers.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
 
-TABLE_SECONDS_MAX = 15.0
+TABLE_TIMEOUT_SECONDS = 15.0
 """How long a container that is plugged in waits until the node is told of its network."""
-KNOWN_SECONDS_MAX = 3.0
+KNOWN_TIMEOUT_SECONDS = 3.0
 """How long a container that no task made waits until the managers know of it."""
-UNPLACED_SECONDS_MAX = 120.0
+UNPLACED_TIMEOUT_SECONDS = 120.0
 """How long the engine may take between announcing a container and plugging it in or forgetting it."""
 
 log = structlog.get_logger(__name__)
@@ -52,7 +52,7 @@ class OverlayDriver:
     _overlays: Overlays
     _sandboxes: Sandboxes
     _reconciler: Reconciler
-    _guests_changed: Callable[[], None]
+    _standalone_changed: Callable[[], None]
     _unplaced_since: dict[str, float] = field(default_factory=dict)
 
     async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
@@ -66,7 +66,7 @@ class OverlayDriver:
 
     async def network_removed(self, engine_network: str) -> None:
         await self._attachments.remove_network(engine_network)
-        self._guests_changed()
+        self._standalone_changed()
 
     async def attach(
         self,
@@ -96,10 +96,10 @@ class OverlayDriver:
         own6 = str(address6 or "")
         service_id = options.get(networks.ENGINE_SERVICE_OPTION, "")
         await self._attachments.put(
-            Joined(endpoint, network_id, str(address), "", asks, is_guest, own6, service_id)
+            Endpoint(endpoint, network_id, str(address), "", asks, is_guest, own6, service_id)
         )
         if is_guest:
-            self._guests_changed()
+            self._standalone_changed()
         return mac_of(address.ip)
 
     async def join(self, endpoint: str, sandbox: Path) -> str:
@@ -111,7 +111,7 @@ class OverlayDriver:
         if joined.is_guest:
             # Its packets and names lead nowhere until the other nodes know of it, and this node of them.
             # Without a manager, it reaches the containers that this node knows.
-            await self._reconciler.until(lambda: self._reconciler.is_known(joined), KNOWN_SECONDS_MAX)
+            await self._reconciler.until(lambda: self._reconciler.is_known(joined), KNOWN_TIMEOUT_SECONDS)
         # A container that was disconnected while there was no daemon is connected again at another address.
         place = joined.network_id, str(sandbox)
         for other in self._attachments.all():
@@ -149,7 +149,7 @@ class OverlayDriver:
         await self._sandboxes.exit(self._attachments.get(endpoint) or joined)
         await self._attachments.remove([endpoint])
         if joined.is_guest:
-            self._guests_changed()
+            self._standalone_changed()
 
     async def forget_gone(self) -> None:
         """Detaches the containers whose end the engine could not report."""
@@ -165,14 +165,14 @@ class OverlayDriver:
             with suppress(SwarmletError):
                 await self.detach(joined.endpoint)
 
-    def _is_gone(self, joined: Joined, now: float) -> bool:
+    def _is_gone(self, joined: Endpoint, now: float) -> bool:
         if joined.sandbox:
             return self._sandboxes.is_gone(joined.sandbox)
-        return now - self._unplaced_since[joined.endpoint] > UNPLACED_SECONDS_MAX
+        return now - self._unplaced_since[joined.endpoint] > UNPLACED_TIMEOUT_SECONDS
 
     async def _until_synced(self, network_id: str) -> None:
         if not await self._reconciler.until(
-            lambda: network_id in self._reconciler.networks, TABLE_SECONDS_MAX
+            lambda: network_id in self._reconciler.networks, TABLE_TIMEOUT_SECONDS
         ):
             raise Unavailable(f"no manager has told this node of network {network_id} yet; try again")
 
@@ -183,16 +183,18 @@ def _admit(
     address: IPv4Interface,
     address6: IPv6Interface | None,
 ) -> None:
-    """A guest gets its address from its engine, out of the node's share of the network, which the managers
-    have set aside. Any other address is refused, so that no two containers in the cluster have the same.
+    """A standalone container gets its address from its engine, out of the node's share of the network, which
+    the managers have set aside. Any other address is refused, so that no two containers in the cluster have
+    the same.
 
     Raises NotFound when the managers do not know the network (any more), PermissionDenied, in Docker's
-    words, when it takes no guests, and FailedPrecondition for an address that the guest cannot have."""
+    words, when it takes no standalone containers, and FailedPrecondition for an address that the standalone
+    container cannot have."""
     network = table.networks.get(network_id) if table is not None else None
     if network is None:
         raise NotFound(f"network {network_id} not found")
     name = network.spec.name
-    if not networks.takes_guests(network):
+    if not networks.takes_standalone_containers(network):
         raise PermissionDenied(
             f"Could not attach to network {name}: rpc error: code = PermissionDenied "
             f"desc = network {name} not manually attachable"

@@ -29,7 +29,7 @@ from swarmlet.transport.http import HttpServer, Response
 DIRECTORY = Path("/run/docker/plugins")
 _CONTENT_TYPE = "application/vnd.docker.plugins.v1.2+json"
 _GENERIC_OPTIONS = "com.docker.network.generic"
-_CONSTANT_ANSWERS: Mapping[str, Mapping[str, Any]] = {
+_CONSTANT_RESPONSES: Mapping[str, Mapping[str, Any]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
     "NetworkDriver.EndpointOperInfo": {"Value": {}},
@@ -37,9 +37,9 @@ _CONSTANT_ANSWERS: Mapping[str, Mapping[str, Any]] = {
 _REQUEST_BYTES_MAX = 1 << 20
 _CONNECTION_SECONDS = 30.0
 """After this time the engine gives up, and undoes what it had begun."""
-_CALL_SECONDS_MAX = 25.0
+_CALL_TIMEOUT_SECONDS = 25.0
 
-_CLOSE_SECONDS_MAX = 0.5
+_CLOSE_TIMEOUT_SECONDS = 0.5
 
 Json = Mapping[str, Any]
 T = TypeVar("T", ipaddress.IPv4Interface, ipaddress.IPv6Interface)
@@ -120,27 +120,27 @@ class DockerPlugin:
         server, self._server = self._server, None
         if server is not None:
             server.close()
-            await self._http.stop(grace_seconds=_CLOSE_SECONDS_MAX)
+            await self._http.stop(grace_seconds=_CLOSE_TIMEOUT_SECONDS)
 
     async def _serve(self, request: web.BaseRequest, body: bytes) -> Response:
         call = request.path.removeprefix("/")
         try:
-            answer = await self._answer(call, body)
+            response = await self._respond(call, body)
         except SwarmletError as error:
-            answer = {"Err": error.message}
+            response = {"Err": error.message}
         except OSError as error:
             log.warning("a call from the engine failed", call=call, error=str(error))
-            answer = {"Err": f"swarmlet: {error}"}
+            response = {"Err": f"swarmlet: {error}"}
         except Exception as error:
             log.exception("a call from the engine failed", call=call)
-            answer = {"Err": f"swarmlet: {error!r}"}
-        return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(answer).encode()
+            response = {"Err": f"swarmlet: {error!r}"}
+        return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(response).encode()
 
-    async def _answer(self, call: str, body: bytes) -> Json:
+    async def _respond(self, call: str, body: bytes) -> Json:
         handle = self._calls.get(call)
         if handle is None:
             # Discovery, external connectivity, releases: there is nothing to do.
-            return _CONSTANT_ANSWERS.get(call, {})
+            return _CONSTANT_RESPONSES.get(call, {})
         if not body:
             # The engine repeats a call without its body if the connection broke.
             raise InvalidArgument(f"{call} has no arguments; try again")
@@ -151,10 +151,10 @@ class DockerPlugin:
         if not isinstance(arguments, dict):
             raise InvalidArgument(f"the arguments of {call} are not a JSON object")
         try:
-            async with asyncio.timeout(_CALL_SECONDS_MAX):
+            async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
                 return await handle(arguments) or {}
         except TimeoutError:
-            raise Unavailable(f"{call} took longer than {_CALL_SECONDS_MAX:.0f} s; try again") from None
+            raise Unavailable(f"{call} took longer than {_CALL_TIMEOUT_SECONDS:.0f} s; try again") from None
 
     # ---- the network driver
 

@@ -73,7 +73,7 @@ def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
     return routes
 
 
-class Held(Protocol):
+class TrackedConnection(Protocol):
     """A connection that goes, or is about to go, to a backend."""
 
     def backend_gone(self) -> None:
@@ -85,7 +85,7 @@ class BackendPool:
         self._route = Route()
         self._turn = 0
         self._penalised_until: dict[Backend, float] = {}
-        self._held: dict[Backend, set[Held]] = {}
+        self._held: dict[Backend, set[TrackedConnection]] = {}
         self._drain_deadlines: dict[Backend, float] = {}
         self._changed = asyncio.Event()
 
@@ -114,7 +114,7 @@ class BackendPool:
         """The port is no longer published: takes no new connections, and lets open ones end by themselves."""
         self.update(Route(draining=self._route.draining.union(self._route.active)))
 
-    def acquire(self, held: Held, tried: Collection[Backend]) -> Backend | None:
+    def acquire(self, held: TrackedConnection, tried: Collection[Backend]) -> Backend | None:
         """The next backend for a connection, which counts as held from now on; None when all were tried."""
         count = len(self._route.active)
         now = asyncio.get_running_loop().time()
@@ -130,7 +130,7 @@ class BackendPool:
             return self._hold(held, backend)
         return None if last_resort is None else self._hold(held, last_resort)
 
-    def release(self, held: Held, backend: Backend) -> None:
+    def release(self, held: TrackedConnection, backend: Backend) -> None:
         holders = self._held.get(backend)
         if holders is None:
             return
@@ -154,6 +154,6 @@ class BackendPool:
         """Returns after the next update."""
         await self._changed.wait()
 
-    def _hold(self, held: Held, backend: Backend) -> Backend:
+    def _hold(self, held: TrackedConnection, backend: Backend) -> Backend:
         self._held.setdefault(backend, set()).add(held)
         return backend

@@ -18,24 +18,28 @@ from swarmlet.network.proxy.udp import datagram_socket
 PORTS_MAX = 500
 """In one report."""
 _AT_ONCE_MAX = 50
-_CONNECT_SECONDS_MAX = 2.0
-_REFUSAL_SECONDS_MAX = 0.3
+_CONNECT_TIMEOUT_SECONDS = 2.0
+_REFUSAL_TIMEOUT_SECONDS = 0.3
 """How long to wait for the refusal of a datagram."""
-ASKED_MAX = 8
+PROBES_MAX = 8
 """How many of a port's tasks are probed."""
 NOBODY = "no task serves it"
 
-Ask = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
+ProbeFunction = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
 """Probes the port, and fills in the result."""
 
 
-async def probe_ports(services: Iterable[pb.ServiceEndpoints], service_id: str, ask: Ask) -> pb.NetworkReport:
+async def probe_ports(
+    services: Iterable[pb.ServiceEndpoints], service_id: str, send_request: ProbeFunction
+) -> pb.NetworkReport:
     """A report of these services' ports; with `service_id`, only of that service's."""
     ports = ((service.service_id, port) for service in services for port in routed_ports(service.ports))
-    return await _probe(ports, service_id, ask)
+    return await _probe(ports, service_id, send_request)
 
 
-async def _probe(ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, ask: Ask) -> pb.NetworkReport:
+async def _probe(
+    ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, send_request: ProbeFunction
+) -> pb.NetworkReport:
     probes = [pb.PortProbe(service_id=of, port=port) for of, port in ports if service_id in ("", of)]
     left_out = len(probes[PORTS_MAX:])
     del probes[PORTS_MAX:]
@@ -43,7 +47,7 @@ async def _probe(ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, as
 
     async def ask_one(probe: pb.PortProbe) -> None:
         async with turns:
-            await ask(probe.port, probe)
+            await send_request(probe.port, probe)
 
     await asyncio.gather(*map(ask_one, probes))
     return pb.NetworkReport(asked_ports=True, ports=probes, ports_left_out=left_out)
@@ -59,17 +63,17 @@ async def probe_host_ports(
 
     anywhere = from_here(address)
 
-    async def ask(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+    async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
         host = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
         refused = await refusals(port.protocol, [(host, port.published_port)])
         probe.answered = not refused
         if refused:
             note_refusal(probe, refused[0])
 
-    return (await _probe(ports, service_id, ask)).ports
+    return (await _probe(ports, service_id, send_request)).ports
 
 
-def needs_another_look(report: pb.NetworkReport) -> bool:
+def needs_another_probe(report: pb.NetworkReport) -> bool:
     return any(not (probe.answered or probe.is_elsewhere) for probe in report.ports)
 
 
@@ -103,13 +107,13 @@ def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
 async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) -> OSError | None:
     try:
         if protocol == pb.PORT_PROTOCOL_TCP:
-            async with asyncio.timeout(_CONNECT_SECONDS_MAX):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
                 _, writer = await asyncio.open_connection(host, port)
             writer.close()
         elif protocol == pb.PORT_PROTOCOL_UDP:
             await _send_nothing(host, port)
     except TimeoutError:
-        return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_SECONDS_MAX:.0f} s")
+        return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_TIMEOUT_SECONDS:.0f} s")
     except OSError as error:
         return error
     return None
@@ -136,7 +140,7 @@ async def _send_nothing(host: str, port: int) -> None:
         await loop.sock_connect(sock, (host, port))
         sock.send(b"")
         try:
-            async with asyncio.timeout(_REFUSAL_SECONDS_MAX):
+            async with asyncio.timeout(_REFUSAL_TIMEOUT_SECONDS):
                 await loop.sock_recv(sock, 1)
         except TimeoutError:
             return

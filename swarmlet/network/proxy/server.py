@@ -15,7 +15,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE, BackendPool, PublishedPort, routes_of
-from swarmlet.network.proxy.port_probes import ASKED_MAX, NOBODY, note_refusal, probe_ports, refusals
+from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, probe_ports, refusals
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.network.proxy.udp import UdpForwarder
 from swarmlet.network.table import EndpointTable, ServiceReader
@@ -23,7 +23,7 @@ from swarmlet.transport.addresses import is_unspecified
 
 BIND_RETRY_SECONDS = 1.0
 BACKLOG = 1024
-_DRAIN_LOOK_SECONDS = 0.01
+_DRAIN_POLL_SECONDS = 0.01
 
 Listener = asyncio.Server | UdpForwarder
 
@@ -100,23 +100,25 @@ class PortProxy:
             await port.open()
         await self.wait_for_connections()
 
-    def _address(self, asked: str) -> str | None:
+    def _address(self, requested: str) -> str | None:
         """Where to listen for a port that asks for one address; None: not on this node."""
-        if not asked or asked == self._listen_address:
+        if not requested or requested == self._listen_address:
             return self._listen_address
-        return asked if is_unspecified(self._listen_address) else None
+        return requested if is_unspecified(self._listen_address) else None
 
     def errors(self) -> Sequence[str]:
         """Why ports cannot be served at the moment."""
         return [port.error for port in self._ports.values() if port.error]
 
-    async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        report = await probe_ports(self._services, examination.service_id, self._ask)
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        report = await probe_ports(self._services, examination.service_id, self._send_request)
         report.errors.extend(self.errors())
         return report
 
-    async def _ask(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
-        """As `port_probes.Ask`: whether it is listened on, and one of its tasks takes connections."""
+    async def _send_request(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        """As `port_probes.ProbeFunction`: whether it is listened on, and one of its tasks takes
+        connections.
+        """
         known = self._ports.get(PublishedPort(port.protocol, port.published_port))
         if known is None or known.listener is None:
             # An address that only other nodes have is no error.
@@ -125,7 +127,7 @@ class PortProxy:
                 "" if probe.is_elsewhere else (known and known.error) or "the node is not listening on it yet"
             )
             return
-        backends = known.pool.active[:ASKED_MAX]
+        backends = known.pool.active[:PROBES_MAX]
         if not backends:
             probe.error = NOBODY
             return
@@ -147,7 +149,7 @@ class PortProxy:
             self._closed_ports = [port for port in self._closed_ports if port.pool.is_draining()]
             if not any(port.pool.is_draining() for port in (*self._ports.values(), *self._closed_ports)):
                 return
-            await asyncio.sleep(_DRAIN_LOOK_SECONDS)
+            await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
 
 class _Port:

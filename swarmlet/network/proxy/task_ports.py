@@ -27,7 +27,7 @@ from swarmlet.network.proxy.tcp import ClientConnection
 
 RELAY_PORTS = range(23000, 24000)
 """Below the ports that the system assigns to outgoing connections."""
-LOOK_SECONDS, LOOK_SECONDS_MAX = 0.02, 1.0
+POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 """Between two checks whether the program listens; longer each time."""
 
 _Held = list[Listener | asyncio.Task[None]]
@@ -104,10 +104,10 @@ class TaskPorts:
     async def _follow(self, held: _Held, pool: BackendPool, port: pb.PortConfig) -> None:
         """Publishes the port once the program listens."""
         (program,) = pool.active
-        pause_seconds = LOOK_SECONDS
+        pause_seconds = POLL_SECONDS
         while await refusals(port.protocol, [(program.host, program.port)]):
             await asyncio.sleep(pause_seconds)
-            pause_seconds = min(1.5 * pause_seconds, LOOK_SECONDS_MAX)
+            pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
         name = str(PublishedPort(port.protocol, port.published_port))
         for host in [port.host_ip] if port.host_ip else [self._listen_address, self._address_for_others()]:
             try:

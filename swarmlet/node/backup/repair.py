@@ -127,11 +127,13 @@ def _copy_durably(source: str, target: str) -> None:
 
 def _replace_files(state: StateDir, repaired: Path, now: datetime) -> str:
     """Returns the sentence that tells where the old files are."""
-    said = ""
+    reported = ""
     if state.raft.exists():
         kept = state.path / f"raft.damaged-{now:%Y%m%dT%H%M%S.%f}"
         state.move_raft(kept)
-        said = f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
+        reported = (
+            f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
+        )
     repaired.rename(state.raft)
     sync_directory(state.path)
-    return said
+    return reported

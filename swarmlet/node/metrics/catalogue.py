@@ -19,7 +19,7 @@ class Kind(Enum):
     HISTOGRAM = "histogram"
 
 
-class By(Enum):
+class Scope(Enum):
     """Which daemons report a metric."""
 
     NODE = "every node"
@@ -35,82 +35,91 @@ class Metric:
     name: str
     """The name in queries; for a histogram without `_bucket`, `_sum` and `_count`."""
     kind: Kind
-    by: By
+    by: Scope
     meaning: str
     labels: tuple[str, ...] = ()
 
 
-def _gauge(name: str, by: By, meaning: str, *labels: str) -> Metric:
+def _gauge(name: str, by: Scope, meaning: str, *labels: str) -> Metric:
     return Metric(f"swarmlet_{name}", Kind.GAUGE, by, meaning, labels)
 
 
-def _counter(name: str, by: By, meaning: str, *labels: str) -> Metric:
+def _counter(name: str, by: Scope, meaning: str, *labels: str) -> Metric:
     return Metric(f"swarmlet_{name}_total", Kind.COUNTER, by, meaning, labels)
 
 
-def _histogram(name: str, by: By, meaning: str, *labels: str) -> Metric:
+def _histogram(name: str, by: Scope, meaning: str, *labels: str) -> Metric:
     return Metric(f"swarmlet_{name}", Kind.HISTOGRAM, by, meaning, labels)
 
 
-BUILD_INFO = _gauge("build_info", By.NODE, "1, with the daemon's version as a label.", "version")
-CONNECTED = _gauge("agent_connected", By.NODE, "1 while the node has a session with the leader.")
+BUILD_INFO = _gauge("build_info", Scope.NODE, "1, with the daemon's version as a label.", "version")
+CONNECTED = _gauge("agent_connected", Scope.NODE, "1 while the node has a session with the leader.")
 CERTIFICATE_EXPIRY = _gauge(
-    "certificate_expiry_timestamp_seconds", By.NODE, "When the node's certificate expires."
+    "certificate_expiry_timestamp_seconds", Scope.NODE, "When the node's certificate expires."
 )
 CERTIFICATE_LIFETIME = _gauge(
     "certificate_lifetime_seconds",
-    By.NODE,
+    Scope.NODE,
     "The certificate's lifetime; it is renewed after 50 to 80 % of it.",
 )
-DISK_FREE = _gauge("state_disk_free_bytes", By.NODE, "Free space on the disk of the state directory.")
-DISK_SIZE = _gauge("state_disk_size_bytes", By.NODE, "Size of that disk.")
-ENGINE_DISK_FREE = _gauge("engine_disk_free_bytes", By.ENGINE, "Free space on the disk of the node's engine.")
-ENGINE_DISK_SIZE = _gauge("engine_disk_size_bytes", By.ENGINE, "Size of the engine's disk.")
-IMAGES_REMOVED = _counter("images_removed", By.ENGINE, "Images removed to free space on the engine's disk.")
+DISK_FREE = _gauge("state_disk_free_bytes", Scope.NODE, "Free space on the disk of the state directory.")
+DISK_SIZE = _gauge("state_disk_size_bytes", Scope.NODE, "Size of that disk.")
+ENGINE_DISK_FREE = _gauge(
+    "engine_disk_free_bytes", Scope.ENGINE, "Free space on the disk of the node's engine."
+)
+ENGINE_DISK_SIZE = _gauge("engine_disk_size_bytes", Scope.ENGINE, "Size of the engine's disk.")
+IMAGES_REMOVED = _counter(
+    "images_removed", Scope.ENGINE, "Images removed to free space on the engine's disk."
+)
 
 NETWORK_SYNC = _histogram(
-    "network_sync_seconds", By.NODE, "Time to apply or check the swarm's networks in the kernel."
+    "network_sync_seconds", Scope.NODE, "Time to apply or check the swarm's networks in the kernel."
 )
 NETWORK_REPAIRS = _counter(
     "network_repairs",
-    By.NODE,
+    Scope.NODE,
     "Repairs of the swarm's networks in the kernel after something else changed them.",
     "kind",
 )
-DNS_QUERIES = _counter("dns_queries", By.NODE, "DNS queries from containers, by outcome.", "outcome")
+DNS_QUERIES = _counter("dns_queries", Scope.NODE, "DNS queries from containers, by outcome.", "outcome")
 
 _OF_TASK = ("service", "task", "task_id")
-TASK_CPU = _counter("task_cpu_seconds", By.NODE, "CPU time used by the task.", *_OF_TASK)
-TASK_MEMORY = _gauge("task_memory_bytes", By.NODE, "Memory used by the task, without caches.", *_OF_TASK)
+TASK_CPU = _counter("task_cpu_seconds", Scope.NODE, "CPU time used by the task.", *_OF_TASK)
+TASK_MEMORY = _gauge("task_memory_bytes", Scope.NODE, "Memory used by the task, without caches.", *_OF_TASK)
 TASK_MEMORY_LIMIT = _gauge(
-    "task_memory_limit_bytes", By.NODE, "The task's memory limit, or the node's memory.", *_OF_TASK
+    "task_memory_limit_bytes", Scope.NODE, "The task's memory limit, or the node's memory.", *_OF_TASK
 )
 TASK_RECEIVED = _counter(
     "task_network_receive_bytes",
-    By.NODE,
+    Scope.NODE,
     "Bytes received by the task's container; 0 for processes.",
     *_OF_TASK,
 )
 TASK_SENT = _counter(
-    "task_network_transmit_bytes", By.NODE, "Bytes sent by the task's container; 0 for processes.", *_OF_TASK
+    "task_network_transmit_bytes",
+    Scope.NODE,
+    "Bytes sent by the task's container; 0 for processes.",
+    *_OF_TASK,
 )
 
 _OF_PORT = ("service", "port")
 PORT_CONNECTIONS = _counter(
-    "published_port_connections", By.KERNEL, "Connections to a published port of this node.", *_OF_PORT
+    "published_port_connections", Scope.KERNEL, "Connections to a published port of this node.", *_OF_PORT
 )
 PORT_RECEIVED = _counter(
     "published_port_receive_bytes",
-    By.KERNEL,
+    Scope.KERNEL,
     "Bytes from clients to the port, including IP headers.",
     *_OF_PORT,
 )
-PORT_SENT = _counter("published_port_transmit_bytes", By.KERNEL, "Bytes from the port to clients.", *_OF_PORT)
+PORT_SENT = _counter(
+    "published_port_transmit_bytes", Scope.KERNEL, "Bytes from the port to clients.", *_OF_PORT
+)
 PORT_PACKETS_RECEIVED = _counter(
-    "published_port_receive_packets", By.KERNEL, "Packets from clients to the port.", *_OF_PORT
+    "published_port_receive_packets", Scope.KERNEL, "Packets from clients to the port.", *_OF_PORT
 )
 PORT_PACKETS_SENT = _counter(
-    "published_port_transmit_packets", By.KERNEL, "Packets from the port to clients.", *_OF_PORT
+    "published_port_transmit_packets", Scope.KERNEL, "Packets from the port to clients.", *_OF_PORT
 )
 AT_PORT = (PORT_CONNECTIONS, PORT_PACKETS_RECEIVED, PORT_RECEIVED, PORT_PACKETS_SENT, PORT_SENT)
 """In the order of `network.traffic.Traffic`."""
@@ -118,24 +127,24 @@ AT_PORT = (PORT_CONNECTIONS, PORT_PACKETS_RECEIVED, PORT_RECEIVED, PORT_PACKETS_
 _OF_ADDRESS = ("service", "network")
 ADDRESS_CONNECTIONS = _counter(
     "virtual_ip_connections",
-    By.IPVS,
+    Scope.IPVS,
     "Connections from this node's containers to the service's virtual IP.",
     *_OF_ADDRESS,
 )
 ADDRESS_RECEIVED = _counter(
     "virtual_ip_receive_bytes",
-    By.IPVS,
+    Scope.IPVS,
     "Bytes from them to the virtual IP, including IP headers.",
     *_OF_ADDRESS,
 )
 ADDRESS_SENT = _counter(
-    "virtual_ip_transmit_bytes", By.IPVS, "Bytes from the virtual IP to them.", *_OF_ADDRESS
+    "virtual_ip_transmit_bytes", Scope.IPVS, "Bytes from the virtual IP to them.", *_OF_ADDRESS
 )
 ADDRESS_PACKETS_RECEIVED = _counter(
-    "virtual_ip_receive_packets", By.IPVS, "Packets from them to the virtual IP.", *_OF_ADDRESS
+    "virtual_ip_receive_packets", Scope.IPVS, "Packets from them to the virtual IP.", *_OF_ADDRESS
 )
 ADDRESS_PACKETS_SENT = _counter(
-    "virtual_ip_transmit_packets", By.IPVS, "Packets from the virtual IP to them.", *_OF_ADDRESS
+    "virtual_ip_transmit_packets", Scope.IPVS, "Packets from the virtual IP to them.", *_OF_ADDRESS
 )
 AT_ADDRESS = (
     ADDRESS_CONNECTIONS,
@@ -146,65 +155,71 @@ AT_ADDRESS = (
 )
 """In the same order."""
 
-RAFT_TERM = _gauge("raft_term", By.MANAGER, "The current Raft term; it grows with every election.")
-RAFT_LEADS = _gauge("raft_is_leader", By.MANAGER, "1 if this manager is the leader.")
-RAFT_KNOWS_LEADER = _gauge("raft_has_leader", By.MANAGER, "1 if this manager knows a leader.")
-RAFT_MEMBERS = _gauge("raft_members", By.MANAGER, "Number of managers with a vote.")
-RAFT_APPLIED = _gauge("raft_applied_index", By.MANAGER, "Last log entry applied on this manager.")
+RAFT_TERM = _gauge("raft_term", Scope.MANAGER, "The current Raft term; it grows with every election.")
+RAFT_LEADS = _gauge("raft_is_leader", Scope.MANAGER, "1 if this manager is the leader.")
+RAFT_KNOWS_LEADER = _gauge("raft_has_leader", Scope.MANAGER, "1 if this manager knows a leader.")
+RAFT_MEMBERS = _gauge("raft_members", Scope.MANAGER, "Number of managers with a vote.")
+RAFT_APPLIED = _gauge("raft_applied_index", Scope.MANAGER, "Last log entry applied on this manager.")
 RAFT_LOG_ENTRIES = _gauge(
-    "raft_log_entries", By.MANAGER, "Log entries since the last snapshot, and some before it."
+    "raft_log_entries", Scope.MANAGER, "Log entries since the last snapshot, and some before it."
 )
-RAFT_LOG_BYTES = _gauge("raft_log_bytes", By.MANAGER, "Size of the log on disk.")
+RAFT_LOG_BYTES = _gauge("raft_log_bytes", Scope.MANAGER, "Size of the log on disk.")
 RAFT_COMMIT = _histogram(
     "raft_commit_seconds",
-    By.MANAGER,
+    Scope.MANAGER,
     "Time from a write's proposal on this manager until it is applied there.",
 )
-RAFT_SYNC = _histogram("raft_fsync_seconds", By.MANAGER, "Time to sync log entries to disk.")
-STORE_OBJECTS = _gauge("store_objects", By.MANAGER, "Objects in the swarm's state, by kind.", "kind")
-STORE_TRANSACTIONS = _counter("store_transactions", By.MANAGER, "Transactions committed by this manager.")
+RAFT_SYNC = _histogram("raft_fsync_seconds", Scope.MANAGER, "Time to sync log entries to disk.")
+STORE_OBJECTS = _gauge("store_objects", Scope.MANAGER, "Objects in the swarm's state, by kind.", "kind")
+STORE_TRANSACTIONS = _counter("store_transactions", Scope.MANAGER, "Transactions committed by this manager.")
 STORE_CONFLICTS = _counter(
-    "store_conflicts", By.MANAGER, "Transactions repeated because another one came first."
+    "store_conflicts", Scope.MANAGER, "Transactions repeated because another one came first."
 )
 
 CONTROLLER_QUEUE = _gauge(
-    "controller_queue_keys", By.LEADER, "Objects waiting for the controller.", "controller"
+    "controller_queue_keys", Scope.LEADER, "Objects waiting for the controller.", "controller"
 )
-CONTROLLER_PLAN = _histogram("controller_plan_seconds", By.LEADER, "Time to plan one object.", "controller")
+CONTROLLER_PLAN = _histogram(
+    "controller_plan_seconds", Scope.LEADER, "Time to plan one object.", "controller"
+)
 CONTROLLER_REQUEUES = _counter(
     "controller_requeues",
-    By.LEADER,
+    Scope.LEADER,
     "Plans that failed or were not committed, and are repeated.",
     "controller",
 )
 SCHEDULER_LATENCY = _histogram(
-    "scheduler_latency_seconds", By.LEADER, "Time a task waits for a node once it could have one."
+    "scheduler_latency_seconds", Scope.LEADER, "Time a task waits for a node once it could have one."
 )
-TASKS_PENDING = _gauge("scheduler_pending_tasks", By.LEADER, "Tasks without a node, by reason.", "reason")
-TASK_START = _histogram("task_start_seconds", By.LEADER, "Time from a task's creation until it is running.")
-SESSIONS = _gauge("dispatcher_sessions", By.LEADER, "Connected agents.")
+TASKS_PENDING = _gauge("scheduler_pending_tasks", Scope.LEADER, "Tasks without a node, by reason.", "reason")
+TASK_START = _histogram(
+    "task_start_seconds", Scope.LEADER, "Time from a task's creation until it is running."
+)
+SESSIONS = _gauge("dispatcher_sessions", Scope.LEADER, "Connected agents.")
 SLOW_NODES = _gauge(
     "dispatcher_slow_nodes",
-    By.LEADER,
+    Scope.LEADER,
     "Nodes that do not apply changes of networks and published ports; tasks stop without waiting for them.",
 )
-HEARTBEAT_DELAY = _histogram("dispatcher_heartbeat_delay_seconds", By.LEADER, "Delay of heartbeats.")
-STATUS_BATCH = _histogram("dispatcher_status_batch_tasks", By.LEADER, "Task states stored in one batch.")
+HEARTBEAT_DELAY = _histogram("dispatcher_heartbeat_delay_seconds", Scope.LEADER, "Delay of heartbeats.")
+STATUS_BATCH = _histogram("dispatcher_status_batch_tasks", Scope.LEADER, "Task states stored in one batch.")
 NODE_UP = _gauge(
-    "node_up", By.LEADER, "1 if the leader receives the node's heartbeats.", "node_id", "hostname"
+    "node_up", Scope.LEADER, "1 if the leader receives the node's heartbeats.", "node_id", "hostname"
 )
-TASKS = _gauge("tasks", By.LEADER, "Tasks by state, including ended ones.", "state")
-SERVICE_DESIRED = _gauge("service_tasks_desired", By.LEADER, "Tasks that the service should have.", "service")
-SERVICE_RUNNING = _gauge("service_tasks_running", By.LEADER, "Running tasks of the service.", "service")
+TASKS = _gauge("tasks", Scope.LEADER, "Tasks by state, including ended ones.", "state")
+SERVICE_DESIRED = _gauge(
+    "service_tasks_desired", Scope.LEADER, "Tasks that the service should have.", "service"
+)
+SERVICE_RUNNING = _gauge("service_tasks_running", Scope.LEADER, "Running tasks of the service.", "service")
 SERVICE_FAILURES = _counter(
     "service_task_failures",
-    By.LEADER,
+    Scope.LEADER,
     "Tasks that failed or were rejected by their node.",
     "service",
 )
 SERVICE_UPDATE = _gauge(
     "service_update_state",
-    By.LEADER,
+    Scope.LEADER,
     "1 for each updated service, with the state of the update as a label.",
     "service",
     "state",
@@ -216,7 +231,7 @@ def all_metrics() -> Iterator[Metric]:
 
 
 @dataclass
-class Sheet:
+class Samples:
     """The values of one scrape."""
 
     values: dict[Metric, dict[tuple[str, ...], float | Histogram]] = field(default_factory=dict)

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector,
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-from swarmlet.node.metrics.catalogue import Kind, Metric, Sheet
+from swarmlet.node.metrics.catalogue import Kind, Metric, Samples
 from swarmlet.util.histogram import Histogram
 
 _PROCESS = CollectorRegistry()
@@ -17,14 +17,14 @@ for _collector in (ProcessCollector, PlatformCollector, GCCollector):
     _collector(registry=_PROCESS)
 
 
-def exposition(sheet: Sheet) -> bytes:
+def exposition(samples: Samples) -> bytes:
     """May be called in a thread."""
-    return generate_latest(_Told(sheet)) + generate_latest(_PROCESS)
+    return generate_latest(_SamplesCollector(samples)) + generate_latest(_PROCESS)
 
 
-class _Told(Collector):
-    def __init__(self, sheet: Sheet) -> None:
-        self._sheet = sheet
+class _SamplesCollector(Collector):
+    def __init__(self, samples: Samples) -> None:
+        self._sheet = samples
 
     def collect(self) -> Iterable[core.Metric]:
         return [_family(metric, values) for metric, values in self._sheet.values.items()]

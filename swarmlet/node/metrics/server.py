@@ -30,7 +30,7 @@ METRICS_PATH, HEALTH_PATH, READY_PATH = "/metrics", "/healthz", "/readyz"
 log = structlog.get_logger(__name__)
 
 
-class Shown(Protocol):
+class MetricsSource(Protocol):
     """The daemon whose state is served."""
 
     @property
@@ -44,7 +44,7 @@ class Shown(Protocol):
 
 
 @asynccontextmanager
-async def serving_metrics(address: str, daemon: Shown) -> AsyncGenerator[None, None]:
+async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator[None, None]:
     """Serves metrics at HOST:PORT during the block; does nothing for "".
 
     Raises InvalidArgument for an invalid address, FailedPrecondition when it is in use.
@@ -88,7 +88,7 @@ def _parsed(address: str) -> tuple[str, int]:
     return host, port
 
 
-def _application(daemon: Shown) -> web.Application:
+def _application(daemon: MetricsSource) -> web.Application:
     from aiohttp import web
     from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
@@ -114,7 +114,7 @@ def _application(daemon: Shown) -> web.Application:
     return application
 
 
-def why_not_ready(daemon: Shown) -> str:
+def why_not_ready(daemon: MetricsSource) -> str:
     """Why the node currently takes no part in its swarm; empty when it does."""
     info, swarm = daemon.info(), daemon.swarm
     if info.error:

@@ -1,4 +1,4 @@
-"""Follows the swarm's autolock settings on a manager; `vault` has the keys."""
+"""Follows the swarm's autolock settings on a manager; `keystore` has the keys."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.store.store import Store
 from swarmlet.store.watch import WatchOverflow
 
@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(eq=False, kw_only=True)
-class KeyKeeper:
+class KeyReconciler:
     """Keeps a manager's keys in step with the cluster's settings while the manager runs.
 
     When the unlock key changes, or autolock is turned on or off, the keys are sealed again, a new key
@@ -28,7 +28,7 @@ class KeyKeeper:
     and an old copy of the keys cannot open anything that is written afterwards.
     """
 
-    vault: Vault
+    keystore: KeyStore
     store: Store
     reseal: Callable[[], Awaitable[None]]
     """Returns once all of raft's files are sealed with the current key."""
@@ -54,7 +54,7 @@ class KeyKeeper:
                     continue
 
     async def _follow(self) -> None:
-        keys = self.vault.keys
+        keys = self.keystore.keys
         cluster = self.store.view.cluster()
         if cluster is not None and not keys.is_followed(cluster.unlock_key, cluster.version.index):
             was_locked = keys.locks
@@ -65,5 +65,5 @@ class KeyKeeper:
         # Also finishes a change that a crash interrupted.
         if keys.ring.older:
             await self.reseal()
-            await asyncio.to_thread(self.vault.reseal_identity)
+            await asyncio.to_thread(self.keystore.reseal_identity)
             await asyncio.to_thread(keys.forget_older)

@@ -29,19 +29,19 @@ from swarmlet.transport.grpc_credentials import channel
 if TYPE_CHECKING:
     from swarmlet.control.certificates import CertificateAuthority
 
-CALL_SECONDS_MAX = 10.0
+CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS_MIN = 0.2
 RETRY_SECONDS_MAX = 10.0
 SPREAD_SECONDS = 0.5
 """The period over which nodes spread a request that all of them have to make."""
-LOOK_SECONDS_MAX = 10.0
+POLL_SECONDS_MAX = 10.0
 """The longest pause between looks at the wall clock, which may be set or stop while the machine sleeps."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(eq=False, kw_only=True)
-class IdentityKeeper:
+class CertificateRenewer:
     """Run it for as long as the node is in the swarm. `renew` may be called at the same time."""
 
     identity: Identity
@@ -55,13 +55,13 @@ class IdentityKeeper:
     """Called after every change of the identity."""
     now: Callable[[], datetime]
     rng: random.Random
-    _wanted_issuer: bytes = field(init=False, default=b"")
-    _told: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _desired_issuer: bytes = field(init=False, default=b"")
+    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
         self._due = self.identity.renew_at(self.rng)
-        self._wanted_roots = self.identity.root_pem
+        self._desired_roots = self.identity.root_pem
 
     @property
     def is_expired(self) -> bool:
@@ -75,10 +75,10 @@ class IdentityKeeper:
         """Takes the leader's list of trusted roots, and the key that should have signed the certificate."""
         if not info.trusted_roots_pem:
             return
-        self._wanted_roots = info.trusted_roots_pem
-        self._wanted_issuer = info.issuer_public_key
+        self._desired_roots = info.trusted_roots_pem
+        self._desired_issuer = info.issuer_public_key
         if self._trusts_others() or self._is_by_another():
-            self._told.set()
+            self._reported.set()
 
     async def run(self) -> None:
         """Works until cancelled; retries after errors."""
@@ -112,7 +112,7 @@ class IdentityKeeper:
         """Gets a certificate from the leader, in the role that the cluster wants. Raises SwarmletErrors."""
         async with self._changing:
             key, csr = await asyncio.to_thread(new_key_and_csr)
-            response = await self._ask(csr)
+            response = await self._send_request(csr)
             identity = Identity.from_pem(
                 certificate_pem=response.certificate_pem,
                 key_pem=key,
@@ -127,13 +127,13 @@ class IdentityKeeper:
     async def _wait(self) -> None:
         """Returns when there is something to do, or it is time to look at the clock."""
         until_due = (self._due - self.now()).total_seconds()
-        seconds = 0.0 if self._is_due() else min(LOOK_SECONDS_MAX, until_due)
+        seconds = 0.0 if self._is_due() else min(POLL_SECONDS_MAX, until_due)
         try:
             async with asyncio.timeout(seconds):
-                await self._told.wait()
+                await self._reported.wait()
         except TimeoutError:
             return
-        self._told.clear()
+        self._reported.clear()
         if self._is_by_another():
             await asyncio.sleep(self.rng.uniform(0, SPREAD_SECONDS))
 
@@ -152,15 +152,15 @@ class IdentityKeeper:
     # ---- roots
 
     def _trusts_others(self) -> bool:
-        return self.identity.root_pem != join_certificates(split_certificates(self._wanted_roots))
+        return self.identity.root_pem != join_certificates(split_certificates(self._desired_roots))
 
     def _is_by_another(self) -> bool:
-        return bool(self._wanted_issuer) and self.identity.issuer_public_key != self._wanted_issuer
+        return bool(self._desired_issuer) and self.identity.issuer_public_key != self._desired_issuer
 
     async def _trust(self) -> None:
         async with self._changing:
             try:
-                identity = self.identity.with_roots(self._wanted_roots)
+                identity = self.identity.with_roots(self._desired_roots)
             except InvalidArgument:
                 # The node first needs a certificate that the new roots have signed: others would refuse its
                 # present one.
@@ -175,7 +175,7 @@ class IdentityKeeper:
 
     # ---- the leader
 
-    async def _ask(self, csr: bytes) -> pb.RenewCertificateResponse:
+    async def _send_request(self, csr: bytes) -> pb.RenewCertificateResponse:
         authority = self.own_authority()
         if authority is not None:
             # A manager that was off until its certificate expired could not even connect to itself.
@@ -187,7 +187,7 @@ class IdentityKeeper:
                 async with self.any_manager(address) as connection:
                     stub = ca_pb2_grpc.CertificatesStub(connection)
                     request = pb.RenewCertificateRequest(csr_pem=csr)
-                    return await stub.Renew(request, timeout=CALL_SECONDS_MAX)
+                    return await stub.Renew(request, timeout=CALL_TIMEOUT_SECONDS)
             except grpc.aio.AioRpcError as error:
                 failure = from_code(error.code(), error.details() or "")
         raise failure

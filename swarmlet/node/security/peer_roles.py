@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(eq=False)
-class Standing:
+class PeerRoles:
     store: Store
     raft: RaftNode
 
@@ -51,7 +51,7 @@ class PeerGuard:
     """Filters the other managers' messages to raft."""
 
     raft: RaftNode
-    standing: Standing
+    standing: PeerRoles
     _callers: dict[str, Peer] = field(init=False, default_factory=dict)
     _unheard: set[str] = field(init=False, default_factory=set)
 

@@ -1,10 +1,11 @@
 """A small process that holds the daemon's sockets while no daemon runs, where systemd does not.
 
 A container that has mounted a socket keeps that very file, so a socket that is bound anew never reaches
-it. The keeper passes the sockets to the next daemon, which starts a keeper of its own, upon which this one
-exits. Clients that connect in between wait. Standard library alone, because every such host runs one.
+it. The socket holder passes the sockets to the next daemon, which starts a socket holder of its own, upon
+which this one exits. Clients that connect in between wait. Standard library alone, because every such host
+runs one.
 
-Daemons of later releases talk to this keeper: it sends one message with the descriptors, and takes the
+Daemons of later releases talk to this socket holder: it sends one message with the descriptors, and takes the
 end of that connection as the end of the daemon.
 """
 
@@ -20,17 +21,19 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from swarmlet.transport.local_socket import RESTARTING_SECONDS_MAX, RESTARTING_SUFFIX, bind_private
+from swarmlet.transport.local_socket import RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS, bind_private
 
 _SOCKETS_MAX = 16
-_ANSWER_SECONDS_MAX = 10.0
-_REQUEST_SECONDS_MAX = 1.0
+_RESPONSE_TIMEOUT_SECONDS = 10.0
+_REQUEST_TIMEOUT_SECONDS = 1.0
 _CHECK_SECONDS = 1.0
 _NO_DAEMON = "the swarmlet daemon is not running"
 
 
 def start_keeper(path: Path, local: Path, listeners: Sequence[socket.socket]) -> None:
-    """Starts a keeper that daemons reach at `path`. `local` is the daemon's own socket. Raises OSError."""
+    """Starts a socket holder that daemons reach at `path`. `local` is the daemon's own socket. Raises
+    OSError.
+    """
     import subprocess
 
     path.unlink(missing_ok=True)
@@ -51,9 +54,11 @@ def start_keeper(path: Path, local: Path, listeners: Sequence[socket.socket]) ->
 
 
 def connect(path: Path) -> socket.socket | None:
-    """The connection by which the keeper knows that a daemon runs; None if there is no keeper."""
+    """The connection by which the socket holder knows that a daemon runs; None if there is no socket
+    holder.
+    """
     connection = socket.socket(socket.AF_UNIX)
-    connection.settimeout(_ANSWER_SECONDS_MAX)
+    connection.settimeout(_RESPONSE_TIMEOUT_SECONDS)
     try:
         connection.connect(str(path))
     except OSError:
@@ -63,7 +68,7 @@ def connect(path: Path) -> socket.socket | None:
 
 
 def receive(connection: socket.socket) -> list[socket.socket]:
-    """The keeper's sockets; none if another daemon has them."""
+    """The socket holder's sockets; none if another daemon has them."""
     try:
         _, descriptors, _, _ = socket.recv_fds(connection, 1, _SOCKETS_MAX)
     except OSError:
@@ -83,7 +88,7 @@ def refuse_client(listener: socket.socket, reason: str) -> bool:
     body = json.dumps({"message": reason})
     head = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nConnection: close"
     with client, contextlib.suppress(OSError):
-        client.settimeout(_REQUEST_SECONDS_MAX)
+        client.settimeout(_REQUEST_TIMEOUT_SECONDS)
         # Read first: a client that cannot send its request does not look at the response.
         request = client.recv(1 << 16)
         sent = "" if request.startswith(b"HEAD ") else body
@@ -91,7 +96,7 @@ def refuse_client(listener: socket.socket, reason: str) -> bool:
     return True
 
 
-class _Keeper:
+class _SocketHolder:
     def __init__(self, local: str, handover: socket.socket, listeners: list[socket.socket]) -> None:
         self._restarting = Path(local + RESTARTING_SUFFIX)
         self._handover = handover
@@ -109,8 +114,8 @@ class _Keeper:
                     self._restarting.touch()
 
     def _await_daemon(self) -> socket.socket | None:
-        """None when this keeper was replaced, or is no longer needed."""
-        deadline = time.monotonic() + RESTARTING_SECONDS_MAX
+        """None when this socket holder was replaced, or is no longer needed."""
+        deadline = time.monotonic() + RESTARTING_TIMEOUT_SECONDS
         while self._is_in_place(self._handover) and any(map(self._is_in_place, self._listeners)):
             is_overdue = time.monotonic() > deadline
             # At boot, the engine may still start containers that mount a socket.
@@ -169,7 +174,7 @@ def _is_mounted(listener: socket.socket) -> bool:
 
 def main() -> None:
     handover, *listeners = (socket.socket(fileno=int(word)) for word in sys.argv[2:])
-    _Keeper(sys.argv[1], handover, listeners).run()
+    _SocketHolder(sys.argv[1], handover, listeners).run()
 
 
 if __name__ == "__main__":

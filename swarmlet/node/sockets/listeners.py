@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.node.sockets import holder as keeper
+from swarmlet.node.sockets import holder
 from swarmlet.node.sockets.local import NOWHERE, docker_socket_of, open_socket, task_socket_beside
 from swarmlet.node.sockets.systemd import PassedSocket
 from swarmlet.transport.local_socket import RESTARTING_SUFFIX
@@ -47,7 +47,7 @@ class Listeners:
         self.warnings: list[str] = []
 
     def open(self, *, keep: bool) -> None:
-        """With `keep`, or where one ran before, a keeper holds what systemd does not.
+        """With `keep`, or where one ran before, a socket holder holds what systemd does not.
 
         Raises FailedPrecondition if the socket that --docker-socket names cannot be used.
         """
@@ -60,8 +60,8 @@ class Listeners:
             self._open([docker_socket_of(self._path, self._docker_socket)], [])
             return
         paths = [docker_socket_of(self._path, self._docker_socket), task_socket_beside(self._path)]
-        with keeper.connect(self._keeper_path) or contextlib.nullcontext() as earlier:
-            kept = keeper.receive(earlier) if earlier else []
+        with holder.connect(self._keeper_path) or contextlib.nullcontext() as earlier:
+            kept = holder.receive(earlier) if earlier else []
             keep = keep or bool(kept)
             try:
                 own = self._open(paths, kept)
@@ -70,16 +70,18 @@ class Listeners:
                     each.close()
             if own and keep:
                 try:
-                    keeper.start_keeper(self._keeper_path, self._path, own)
+                    holder.start_keeper(self._keeper_path, self._path, own)
                 except OSError as error:
                     self.warnings.append(f"the sockets will not outlive the daemon: {error}")
                 else:
                     self._own = []
 
     def attach(self) -> None:
-        """Tells the keeper, if there is one, that a daemon runs until this process ends or calls `close`."""
+        """Tells the socket holder, if there is one, that a daemon runs until this process ends or calls
+        `close`.
+        """
         if self.docker and not self._own:
-            self._keeper = keeper.connect(self._keeper_path)
+            self._keeper = holder.connect(self._keeper_path)
         self.announce_restart()
 
     def announce_restart(self) -> None:
@@ -132,7 +134,7 @@ def refuse_waiting(passed: Sequence[PassedSocket], local: Path, reason: str) -> 
     for each in passed:
         if each.socket.getsockname() != str(local):
             for _ in range(socket.SOMAXCONN):
-                if not keeper.refuse_client(each.socket, f"the swarmlet daemon has failed: {reason}"):
+                if not holder.refuse_client(each.socket, f"the swarmlet daemon has failed: {reason}"):
                     break
 
 

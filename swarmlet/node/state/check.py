@@ -44,7 +44,7 @@ def examine(directory: Path, now: datetime, unlock_key: Callable[[], str] = lamb
     """
     state = stopped_state(directory)
     try:
-        yield from _examine(state, now, unlock_key)
+        yield from _check(state, now, unlock_key)
     finally:
         state.close()
 
@@ -65,7 +65,7 @@ def stopped_state(directory: Path) -> StateDir:
         ) from None
 
 
-def _examine(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> Iterator[Finding]:
+def _check(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> Iterator[Finding]:
     try:
         membership = state.membership()
     except FailedPrecondition as error:
@@ -88,7 +88,7 @@ def _examine(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> I
     except FailedPrecondition as error:
         yield Finding("error", error.message)
     else:
-        yield from _examine_identity(identity, membership, state.certificates / FILE_NAME, now)
+        yield from _check_identity(identity, membership, state.certificates / FILE_NAME, now)
     is_manager = identity is not None and identity.role == pb.NODE_ROLE_MANAGER
     if not state.raft.exists():
         if is_manager:
@@ -98,7 +98,7 @@ def _examine(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> I
         if not state.keys.exists():
             yield Finding("error", f"{state.keys}: missing; without it journal and snapshot cannot be opened")
         return
-    yield from _examine_raft(state.raft, keys.ring, membership, identity if is_manager else None)
+    yield from _check_raft(state.raft, keys.ring, membership, identity if is_manager else None)
 
 
 def load_keys(state: StateDir, membership: Membership, unlock_key: Callable[[], str]) -> ManagerKeys:
@@ -107,7 +107,7 @@ def load_keys(state: StateDir, membership: Membership, unlock_key: Callable[[], 
     return ManagerKeys.load(state.keys, membership.node_id, unlock_key=key)
 
 
-def _examine_identity(
+def _check_identity(
     identity: Identity | None, membership: Membership, path: Path, now: datetime
 ) -> Iterator[Finding]:
     if identity is None:
@@ -127,7 +127,7 @@ def _examine_identity(
         yield Finding("ok", f"identity: key, certificate and root match, valid until {identity.not_after}")
 
 
-def _examine_raft(
+def _check_raft(
     directory: Path, keys: KeyRing, membership: Membership, manager: Identity | None
 ) -> Iterator[Finding]:
     source: SnapshotReader | None = None
@@ -160,9 +160,9 @@ def _examine_raft(
     entries = journal[:]
     span = f"entries {entries[0][1]} to {entries[-1][1]}" if entries else "no entries"
     yield Finding("ok", f"journal: {span}, term {journal.term}, every frame read")
-    yield from _examine_terms(journal, source.snapshot if source is not None else None)
+    yield from _check_terms(journal, source.snapshot if source is not None else None)
     if whole:
-        yield from _examine_state(journal, source, membership, manager)
+        yield from _check_state(journal, source, membership, manager)
 
 
 def _described(source: SnapshotReader | None) -> str:
@@ -173,7 +173,7 @@ def _described(source: SnapshotReader | None) -> str:
     return f"snapshot: up to entry {source.snapshot.last_index}, {size} bytes, checksum right"
 
 
-def _examine_terms(journal: Journal, snapshot: Snapshot | None) -> Iterator[Finding]:
+def _check_terms(journal: Journal, snapshot: Snapshot | None) -> Iterator[Finding]:
     last = 0
     for _, index, term in journal[:]:
         if term < last:
@@ -185,7 +185,7 @@ def _examine_terms(journal: Journal, snapshot: Snapshot | None) -> Iterator[Find
         yield Finding("error", f"journal: an entry has term {last}, but the term is {journal.term}")
 
 
-def _examine_state(
+def _check_state(
     journal: Journal, source: SnapshotReader | None, membership: Membership, manager: Identity | None
 ) -> Iterator[Finding]:
     store = Store(now=lambda: datetime.min, rng=random.Random(0))
@@ -202,8 +202,8 @@ def _examine_state(
         yield Finding(
             "note", f"journal: entries {commit + 1} to {replayed.last_index} may not be committed yet"
         )
-    yield from _examine_members(replayed, membership, manager)
-    yield from _examine_cluster(store, membership, manager)
+    yield from _check_members(replayed, membership, manager)
+    yield from _check_cluster(store, membership, manager)
     broken = [Finding("error", f"state: {text}") for text in violations(store.view, replayed.last_index)]
     yield from broken or [
         Finding("ok", "state: indexes, names, references, addresses and slots are consistent")
@@ -218,9 +218,7 @@ def _counts(store: Store) -> str:
     )
 
 
-def _examine_members(
-    replayed: Replayed, membership: Membership, manager: Identity | None
-) -> Iterator[Finding]:
+def _check_members(replayed: Replayed, membership: Membership, manager: Identity | None) -> Iterator[Finding]:
     members = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(replayed.members.items()))
     yield Finding("ok", f"managers: {members or 'none known yet'}")
     address = replayed.members.get(membership.node_id)
@@ -230,7 +228,7 @@ def _examine_members(
         yield Finding("note", f"managers: this node has moved from {address} to {membership.advertise_addr}")
 
 
-def _examine_cluster(store: Store, membership: Membership, manager: Identity | None) -> Iterator[Finding]:
+def _check_cluster(store: Store, membership: Membership, manager: Identity | None) -> Iterator[Finding]:
     cluster = store.view.cluster()
     if cluster is None:
         yield Finding("note", "state: this manager has not received the swarm's state yet")

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.util.files import make_directory, replace_file, sync_directory
 
 FORMAT = 1
@@ -149,7 +149,7 @@ class StateDir:
         self.forget_keys()
         for directory in (self.certificates, self.raft, self.path / "raft.before", self.worker):
             shutil.rmtree(directory, ignore_errors=True)
-        memory_notes.remove_all(self.path)
+        tmpfs_owner.remove_all(self.path)
 
     def forget_raft(self, *, keep_aside: bool) -> None:
         """Removes the raft files, so that the node can become a manager again.

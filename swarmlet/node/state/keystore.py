@@ -1,10 +1,10 @@
 """The node's secret files: its identity and, on managers, the keys of the manager's files.
 
 Ensures that a manager's private key is on disk only sealed with the manager's keys; a worker has no
-such keys. The daemon opens one vault when the node starts in its swarm; renewed identities are
+such keys. The daemon opens one keystore when the node starts in its swarm; renewed identities are
 saved here.
 
-The vault's calls block, and may come from several threads. Every step is durable on return, and
+The keystore's calls block, and may come from several threads. Every step is durable on return, and
 after a crash at any moment `open` still works.
 """
 
@@ -23,7 +23,7 @@ from swarmlet.node.state.keys import ManagerKeys
 log = structlog.get_logger(__name__)
 
 
-class Vault:
+class KeyStore:
     """The secret files of one node in one swarm."""
 
     def __init__(self, state: StateDir, keys: ManagerKeys | None = None) -> None:
@@ -33,7 +33,7 @@ class Vault:
         self._changing = threading.Lock()
 
     @classmethod
-    def create(cls, state: StateDir, identity: Identity, lock: pb.ManagerLock | None = None) -> Vault:
+    def create(cls, state: StateDir, identity: Identity, lock: pb.ManagerLock | None = None) -> KeyStore:
         """For a node that joins a swarm; a manager gets new keys. Raises FailedPrecondition.
 
         Does not save the identity yet.
@@ -43,7 +43,7 @@ class Vault:
         return cls(state, ManagerKeys.create(state.keys, identity.node_id, lock))
 
     @classmethod
-    def open(cls, state: StateDir, node_id: str, unlock_key: bytes = b"") -> tuple[Vault, Identity]:
+    def open(cls, state: StateDir, node_id: str, unlock_key: bytes = b"") -> tuple[KeyStore, Identity]:
         """Opens the files that the node has saved.
 
         Raises Locked when an unlock key is needed, InvalidUnlockKey for a wrong one, and
@@ -63,11 +63,11 @@ class Vault:
                 f"{state.certificates / FILE_NAME} is a manager's, and its private key is not sealed; "
                 "remove the state directory and let this node join again"
             )
-        vault = cls(state, keys)
+        keystore = cls(state, keys)
         if keys is None and state.keys.exists():
             # A crash came while the node became a worker, or before it was a manager.
-            vault._forget_manager()
-        return vault, identity
+            keystore._forget_manager()
+        return keystore, identity
 
     @property
     def keys(self) -> ManagerKeys:

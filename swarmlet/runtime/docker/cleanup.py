@@ -188,12 +188,12 @@ class ImageCleanup:
         known = set(self._records.pulled)
         if not known and not self._records.services:
             return
-        present = await self._engine.call(APIClient.images, quiet=True, all=True)
+        current = await self._engine.call(APIClient.images, quiet=True, all=True)
         service_ids = {service_id for service_id, _ in self._preparing}
         service_ids.update(
             each["Labels"].get(SERVICE_ID_LABEL, "") for each in await self._engine.containers()
         )
-        self._records.keep_only({*present, *(self._records.pulled.keys() - known)}, service_ids)
+        self._records.keep_only({*current, *(self._records.pulled.keys() - known)}, service_ids)
 
     async def _is_above(self, percent: int) -> bool:
         disk = await self._disk.measure()

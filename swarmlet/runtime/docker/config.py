@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import container_name, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
@@ -63,7 +62,7 @@ def container_config(
         # In whole seconds, rounded up. For stops by the engine itself, as with `docker stop`.
         config["StopTimeout"] = -(-spec.stop_grace_period_ns // 10**9)
     if spec.HasField("healthcheck"):
-        config["Healthcheck"] = dockerjson.to_docker(spec.healthcheck)
+        config["Healthcheck"] = docker_json.to_docker(spec.healthcheck)
     return config
 
 
@@ -106,11 +105,11 @@ def endpoint_addresses(
 def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | None:
     """The host-mode ports as the engine published them, with the number that it chose if none was given."""
     published = inspected.get("NetworkSettings", {}).get("Ports") or {}
-    wanted = [port for port in _ports(task) if port.publish_mode == pb.PUBLISH_MODE_HOST]
+    desired = [port for port in _ports(task) if port.publish_mode == pb.PUBLISH_MODE_HOST]
     # Several may lead to one port of the container: each is reported with a number of its own.
-    taken = {(_port(port), port.published_port) for port in wanted}
+    taken = {(_port(port), port.published_port) for port in desired}
     ports = []
-    for port in wanted:
+    for port in desired:
         numbers = [int(binding["HostPort"]) for binding in published.get(_port(port)) or []]
         if not port.published_port:
             numbers = [number for number in numbers if (_port(port), number) not in taken]
@@ -144,7 +143,7 @@ def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bo
     """The spec's mounts, and the files."""
     # Only the older form of a mount can ask for a label; it cannot name a path with a colon.
     labelled = [file for file in files if with_labels and ":" not in str(file.target)]
-    mounts = [dockerjson.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
+    mounts = [docker_json.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
     mounts += [
         {"Type": "bind", "Source": str(file.path), "Target": str(file.target), "ReadOnly": True}
         for file in files
@@ -189,7 +188,7 @@ def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:
         "CapAdd": list(spec.capability_add),
         "CapDrop": list(spec.capability_drop),
         "Sysctls": dict(spec.sysctls),
-        "Ulimits": [dockerjson.to_docker(ulimit) for ulimit in spec.ulimits],
+        "Ulimits": [docker_json.to_docker(ulimit) for ulimit in spec.ulimits],
         "OomScoreAdj": spec.oom_score_adj,
         "Isolation": spec.isolation,
         "Dns": list(spec.dns_config.nameservers),
@@ -198,7 +197,7 @@ def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:
         "ExtraHosts": [host for line in spec.hosts for host in _extra_hosts(line)],
         "SecurityOpt": _security_options(privileges),
         "Privileged": privileges.privileged,
-        "Devices": [dockerjson.to_docker(device) for device in privileges.devices],
+        "Devices": [docker_json.to_docker(device) for device in privileges.devices],
         "DeviceRequests": [_device_request(request) for request in privileges.device_requests],
     }
     config.update((name, value) for name, value in optional.items() if value)
@@ -240,7 +239,7 @@ def _memory_and_swap(resources: pb.ResourceRequirements) -> int:
 
 def _device_request(request: pb.DeviceRequest) -> Json:
     # The engine takes alternative sets of capabilities; a service names one set.
-    return dockerjson.to_docker(request) | {"Capabilities": [list(request.capabilities)]}
+    return docker_json.to_docker(request) | {"Capabilities": [list(request.capabilities)]}
 
 
 def _security_options(privileges: pb.Privileges) -> list[str]:

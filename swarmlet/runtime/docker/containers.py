@@ -16,7 +16,7 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.cleanup import ImageCleanup
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
@@ -27,7 +27,7 @@ from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks import EngineNetworks
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.task_files import TaskFiles
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 _log = structlog.get_logger(__name__)
 _VANISHED_EXIT_CODE = 137
@@ -37,7 +37,7 @@ _UNSURE_MAX = 10_000
 
 
 @dataclass
-class Container(Life):
+class Container(ContainerState):
     id: str
     inspected: Mapping[str, Any] = field(default_factory=dict)
     host_address: str | None = None
@@ -104,7 +104,7 @@ class Containers:
         """The engine's last description."""
         # Tasks whose container the engine may still create, because its answer was lost; True: to be removed.
         self._unsure: dict[str, bool] = {}
-        self._background = Background()
+        self._background = TaskSet()
         self._listing = asyncio.Lock()
         self._listed = False
         self._refreshing: asyncio.Task[None] | None = None

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from swarmlet.util.task_set import cancel
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 """The engine executes the program some tenths of a second after it has written the file."""
 
 
@@ -34,7 +34,7 @@ async def _hide(address: str, path: Path) -> None:
     while True:
         if await asyncio.to_thread(_comment_out, address, path):
             return
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _comment_out(address: str, path: Path) -> bool:

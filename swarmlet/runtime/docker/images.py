@@ -55,16 +55,16 @@ class Images:
 
         Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
         """
-        asked = _now()
+        requested = _now()
         is_here = await self._engine.find(APIClient.inspect_image, image) is not None
         if is_here and ("@" in image or _ID.fullmatch(image)):
             return
         pulls = self._pulls.setdefault((image, auth), _Pulls())
-        if is_here and asked < pulls.unreachable_until:
+        if is_here and requested < pulls.unreachable_until:
             return
-        pulling = self._pull_once(image, auth, pulls, asked, progress)
+        pulling = self._pull_once(image, auth, pulls, requested, progress)
         if is_here:
-            (await first_of(pulling, _until_stalled(pulls, asked)))[0].result()
+            (await first_of(pulling, _until_stalled(pulls, requested)))[0].result()
         else:
             await pulling
         if not pulls.reason:
@@ -84,11 +84,11 @@ class Images:
             raise TaskRejected(f"No such image: {image} ({pulls.reason})")
 
     async def _pull_once(
-        self, image: str, auth: bytes, pulls: _Pulls, asked: float, progress: Callable[[str], None]
+        self, image: str, auth: bytes, pulls: _Pulls, requested: float, progress: Callable[[str], None]
     ) -> None:
-        """Pulls the image, unless a pull has begun since `asked`."""
+        """Pulls the image, unless a pull has begun since `requested`."""
         async with pulls.lock:
-            if pulls.begun < asked:
+            if pulls.begun < requested:
                 progress(f"pulling image {image}")
                 await self._pull(image, auth, pulls)
 
@@ -109,9 +109,9 @@ class Images:
         pulls.begun = begun
 
 
-async def _until_stalled(pulls: _Pulls, asked: float) -> None:
+async def _until_stalled(pulls: _Pulls, requested: float) -> None:
     """Returns when a request has waited long enough for pulls that make no progress, and records that."""
-    while (left := max(asked + RESPONSE_TIMEOUT_SECONDS, pulls.stalls_at) - _now()) > 0:  # noqa: ASYNC110
+    while (left := max(requested + RESPONSE_TIMEOUT_SECONDS, pulls.stalls_at) - _now()) > 0:  # noqa: ASYNC110
         await asyncio.sleep(min(left, RESPONSE_TIMEOUT_SECONDS))
     pulls.reason = "the registry does not respond"
     pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS

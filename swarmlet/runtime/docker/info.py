@@ -64,7 +64,7 @@ def described(info: Mapping[str, Any], managed: Iterable[Mapping[str, Any]]) -> 
     return [pb.PluginDescription(type=kind, name=name) for kind, name in sorted(found)]
 
 
-def told_by_engine(resources: Iterable[Mapping[str, Any]]) -> Iterator[pb.GenericResource]:
+def reported_by_engine(resources: Iterable[Mapping[str, Any]]) -> Iterator[pb.GenericResource]:
     """The GenericResources in an engine's info: dockerd's `--node-generic-resource`."""
     for resource in resources:
         if named := resource.get("NamedResourceSpec"):

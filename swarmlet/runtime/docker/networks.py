@@ -84,7 +84,7 @@ class EngineNetworks:
         """Why tasks cannot be on overlay networks; empty if they can."""
         self.why_no_encryption = ""
         self.offered: Mapping[str, pb.Network] = {}
-        """By id: networks that are kept even without a task, for guests (see
+        """By id: networks that are kept even without a task, for standalone containers (see
         `docker.standalone_containers`).
         """
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -193,7 +193,7 @@ class EngineNetworks:
         return {each["Name"]: each["Id"] for each in found if each["Labels"][NETWORK_LABEL] in self.offered}
 
     async def _let_go(self, network_id: str, task_id: str = "") -> None:
-        """Removes the network unless another task uses it, or guests may."""
+        """Removes the network unless another task uses it, or standalone containers may."""
         async with self._locks[network_id]:
             users = self._users[network_id]
             users.pop(task_id, None)
@@ -219,7 +219,7 @@ class EngineNetworks:
             return True
 
     async def drop(self, network_id: str) -> bool:
-        """Removes a network that guests may no longer join; False while it has containers."""
+        """Removes a network that standalone containers may no longer join; False while it has containers."""
         async with self._locks[network_id]:
             # If tasks still use it, it is removed with the last of them.
             return bool(self._users.get(network_id)) or await self._remove(network_id)
@@ -248,8 +248,8 @@ class EngineNetworks:
 
     async def _endpoint(self, task: pb.Task, attachment: pb.NetworkAttachment) -> NetworkEndpoint:
         network = attachment.network
-        asked = next((each for each in task.spec.networks if each.target == network.id), None)
-        options = {} if asked is None else dict(asked.driver_opts)
+        requested = next((each for each in task.spec.networks if each.target == network.id), None)
+        options = {} if requested is None else dict(requested.driver_opts)
         if networks.is_predefined(network):
             return NetworkEndpoint(network.spec.name, {"DriverOpts": options} if options else {})
         if not networks.is_node_local(network) and self.why_no_overlays:
@@ -312,9 +312,11 @@ class EngineNetworks:
 
     async def _make_room(self, network: pb.Network, refusal: EngineRefused) -> None:
         """Removes the networks that have this one's subnet, if they are left over. Else names them."""
-        wanted = [ipaddress.ip_network(each.subnet) for each in networks.ipam_configs(network) if each.subnet]
+        desired = [
+            ipaddress.ip_network(each.subnet) for each in networks.ipam_configs(network) if each.subnet
+        ]
         for entry in await self._engine.call(APIClient.networks):
-            shared = [each for each in subnets_of(entry) if any(networks.overlap(each, w) for w in wanted)]
+            shared = [each for each in subnets_of(entry) if any(networks.overlap(each, w) for w in desired)]
             if not shared:
                 continue
             # The cluster has removed it, and only stopped containers still refer to it: the engine refuses

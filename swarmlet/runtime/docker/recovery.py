@@ -3,8 +3,9 @@
 Runs on nodes with overlay networks. It compares what should be with what is, and can do so at any time:
 
     earlier identities   their tasks and networks are removed, since they occupy subnets
-    stopped guests       follow a network that was created again, and start if the engine could not start them
-    tasks                one that was disconnected by hand is connected again at its own address
+    stopped standalone containers       follow a network that was created again, and start if the engine could
+    not start them tasks                one that was disconnected by hand is connected again at its own
+    address
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from swarmlet.runtime.docker.config import OWNER_LABEL
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.networks import connect_container
 from swarmlet.runtime.docker.subnets import routed_subnets
-from swarmlet.util.task_set import Background
+from swarmlet.util.task_set import TaskSet
 
 POLL_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 10.0
 START_ATTEMPTS_MAX: Final = 3
-"""For one guest, until the engine or its network is replaced: the cause may not be ours."""
+"""For one standalone container, until the engine or its network is replaced: the cause may not be ours."""
 
 Json = Mapping[str, Any]
 Attached = Callable[[], Collection[tuple[str, str]]]
@@ -48,7 +49,7 @@ class NetworkRecovery:
         self._containers = containers
         self._engine = containers.engine
         self._networks = containers.networks
-        self._background = Background()
+        self._background = TaskSet()
         self._is_due = asyncio.Event()
         self._attempts: Counter[str] = Counter()
 
@@ -59,7 +60,7 @@ class NetworkRecovery:
         self.check_engine()
 
     def check_engine(self) -> None:
-        """Call it when the engine has started, or has got a network that guests may join."""
+        """Call it when the engine has started, or has got a network that standalone containers may join."""
         self._attempts.clear()
         self._is_due.set()
 
@@ -75,7 +76,7 @@ class NetworkRecovery:
             if known != before:
                 self._containers.engine_changed()
 
-    # ---- earlier identities, and guests
+    # ---- earlier identities, and standalone containers
 
     async def _watch_engine(self) -> None:
         while True:
@@ -129,13 +130,13 @@ class NetworkRecovery:
         suspects: set[str] = set()
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            present = attached()
+            current = attached()
             detached = [
                 (task, container)
                 for task in self._networks.tasks()
                 if (container := self._containers.container(task.id)) is not None
                 and container.is_running
-                and any(place not in present for place in self._networks.overlay_addresses(task))
+                and any(place not in current for place in self._networks.overlay_addresses(task))
             ]
             # Not at first sight: the container may be ending, or a user about to connect it again.
             for task, container in detached:

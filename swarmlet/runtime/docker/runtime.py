@@ -50,11 +50,11 @@ from swarmlet.runtime.docker.errors import cause_first
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
 from swarmlet.runtime.docker.hosts_file import hidden
 from swarmlet.runtime.docker.images import lacks_image
-from swarmlet.runtime.docker.info import described, managed_plugins, told_by_engine
+from swarmlet.runtime.docker.info import described, managed_plugins, reported_by_engine
 from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker.recovery import NetworkRecovery
-from swarmlet.runtime.docker.standalone_containers import GuestNetworks
+from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.docker.transfers import Transfers
@@ -80,7 +80,7 @@ class DockerRuntime(Containers):
     def __init__(self, url: str | None = None, *, owner: str, hostname: str) -> None:
         super().__init__(url, owner=owner)
         self.hostname = hostname
-        self.guests = GuestNetworks(self.engine, self.networks)
+        self.guests = StandaloneNetworks(self.engine, self.networks)
         self._transfers = Transfers(self.engine, owner)
         self._inventory = Inventory(self.engine)
         self.recovery = NetworkRecovery(self)
@@ -126,7 +126,7 @@ class DockerRuntime(Containers):
             resources=pb.Resources(
                 nano_cpus=info["NCPU"] * 10**9,
                 memory_bytes=info["MemTotal"],
-                generic_resources=told_by_engine(info.get("GenericResources") or ()),
+                generic_resources=reported_by_engine(info.get("GenericResources") or ()),
             ),
             volumes=await self._inventory.current(),
             disk=self.disk.reported,
@@ -273,7 +273,7 @@ class DockerController(Controller):
         return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
 
     async def shutdown(self) -> None:
-        container = await self._told_to_end()
+        container = await self._stop_requested()
         if container is None:
             return
         spec = self._task.spec.container_spec
@@ -288,7 +288,7 @@ class DockerController(Controller):
         await self._kill_for_good(container)
 
     async def terminate(self) -> None:
-        container = await self._told_to_end()
+        container = await self._stop_requested()
         if container is not None:
             await self._kill_for_good(container)
         elif (ended := self._runtime.container(self._task.id)) is not None:
@@ -470,7 +470,7 @@ class DockerController(Controller):
             raise TaskFailed(f"No such container: {container_name(self._task)}")
         return container
 
-    async def _told_to_end(self) -> Container | None:
+    async def _stop_requested(self) -> Container | None:
         """Prevents further starts. Returns the container if it may be running."""
         await self._no_more_starts()
         with _engine_errors(TaskFailed):

@@ -36,16 +36,16 @@ class ApiSockets:
         choice = config["Labels"].get(SOCKET_LABEL, "swarm")
         if choice not in ("swarm", "engine"):
             raise TaskRejected(f'invalid label {SOCKET_LABEL}={choice}: want "swarm" or "engine"')
-        wanted = self.for_tasks if choice == "swarm" else self.engine
-        if not wanted.is_socket():
+        desired = self.for_tasks if choice == "swarm" else self.engine
+        if not desired.is_socket():
             return config
         given = config["HostConfig"]["Mounts"]
-        mounts = [each for mount in given for each in self._redirected(mount, wanted, given)]
-        if mounts != given and wanted == self.for_tasks:
+        mounts = [each for mount in given for each in self._redirected(mount, desired, given)]
+        if mounts != given and desired == self.for_tasks:
             # Whoever could use the engine's socket in the container can use this one, and nobody else.
             engine = self.engine.stat()
-            os.chown(wanted, -1, engine.st_gid)
-            wanted.chmod(stat.S_IMODE(engine.st_mode))
+            os.chown(desired, -1, engine.st_gid)
+            desired.chmod(stat.S_IMODE(engine.st_mode))
         return config | {"HostConfig": config["HostConfig"] | {"Mounts": mounts}}
 
     def is_cut_off(self, inspected: Mapping[str, Any]) -> bool:
@@ -59,18 +59,18 @@ class ApiSockets:
                 return any(line.split()[3].endswith(removed) for line in mounts.splitlines())
         return False
 
-    def _redirected(self, mount: Json, wanted: Path, given: list[Json]) -> list[Json]:
+    def _redirected(self, mount: Json, desired: Path, given: list[Json]) -> list[Json]:
         if mount.get("Type", "bind") != "bind":
             return [mount]
         source = Path(os.path.realpath(mount.get("Source") or "/"))
         sockets = {Path(os.path.realpath(path)) for path in (self.engine, *USUAL_PATHS)}
         if source in sockets:
-            return [mount | {"Source": str(wanted)}]
+            return [mount | {"Source": str(desired)}]
         # A mount of the directory. Where it is shared, a mount inside it would show on the host too.
         if "shared" in (mount.get("BindOptions") or {}).get("Propagation", ""):
             return [mount]
         inside = sorted(path.name for path in sockets if path.parent == source and path.is_socket())
         targets = [PurePosixPath(mount["Target"], name) for name in inside]
         taken = {PurePosixPath(each["Target"]) for each in given}
-        added = {"Type": "bind", "Source": str(wanted), "ReadOnly": True}
+        added = {"Type": "bind", "Source": str(desired), "ReadOnly": True}
         return [mount, *(added | {"Target": str(target)} for target in targets if target not in taken)]

@@ -1,7 +1,7 @@
-"""Guests: containers on the cluster's networks that no task made ("docker run --network").
+"""Standalone containers: containers on the cluster's networks that no task made ("docker run --network").
 
-Called by the node, through the docker runtime. The engine has each network that guests may join for
-as long as the node knows that network, and assigns addresses from the node's share of it. The
+Called by the node, through the docker runtime. The engine has each network that standalone containers may
+join for as long as the node knows that network, and assigns addresses from the node's share of it. The
 engine also provides the containers' names.
 """
 
@@ -21,19 +21,19 @@ from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.networks import EngineNetworks
 from swarmlet.util.task_set import cancel
 
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """The pause between checks for networks that were removed, or are still in use."""
 RETRY_SECONDS: Final = 3.0
 SHARE_SECONDS: Final = 2.0
 """How long to wait for a network's share: the managers assign it a moment after the network."""
 REMOVAL_SECONDS: Final = 0.5
-ASK_SECONDS: Final = 2.0
+REQUEST_INTERVAL_SECONDS: Final = 2.0
 """The timeout for containers' names: the engine itself may be waiting for us."""
 
 _log = structlog.get_logger(__name__)
 
 
-class GuestNetworks:
+class StandaloneNetworks:
     """All methods on one event loop. Call `close` at the end."""
 
     def __init__(self, engine: Engine, made: EngineNetworks) -> None:
@@ -41,13 +41,15 @@ class GuestNetworks:
         self._made = made
         self._known_since: dict[str, float] = {}
         self._dropped: set[str] = set()
-        self._asked: dict[str, pb.Guest] = {}
+        self._requested: dict[str, pb.Guest] = {}
         self._wake = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
 
     def offer(self, known: Mapping[str, pb.Network]) -> None:
-        """Lets guests join those of the `known` networks that allow it, and no others. Returns at once."""
-        offered = {each.id: each for each in known.values() if networks.takes_guests(each)}
+        """Lets standalone containers join those of the `known` networks that allow it, and no others. Returns
+        at once.
+        """
+        offered = {each.id: each for each in known.values() if networks.takes_standalone_containers(each)}
         if self._made.why_no_overlays or (self._keeping is not None and offered == self._made.offered):
             return
         now = asyncio.get_running_loop().time()
@@ -72,17 +74,22 @@ class GuestNetworks:
         # The engine tells its driver before it forgets the network.
         asyncio.get_running_loop().call_later(REMOVAL_SECONDS, self._wake.set)
 
-    async def named(self, guests: Sequence[pb.Guest]) -> list[pb.Guest]:
-        """The guests with their containers' names from the engine; the last known ones if it is too slow."""
-        asked = {guest.endpoint_id: self._asked.get(guest.endpoint_id, guest) for guest in guests}
-        for network_id in {guest.network_id for guest in guests}:
+    async def named(self, standalone_containers: Sequence[pb.Guest]) -> list[pb.Guest]:
+        """The standalone containers with their containers' names from the engine; the last known ones if it
+        is too slow.
+        """
+        requested = {
+            standalone.endpoint_id: self._requested.get(standalone.endpoint_id, standalone)
+            for standalone in standalone_containers
+        }
+        for network_id in {standalone.network_id for standalone in standalone_containers}:
             try:
-                async with asyncio.timeout(ASK_SECONDS):
-                    await self._ask(network_id, asked)
+                async with asyncio.timeout(REQUEST_INTERVAL_SECONDS):
+                    await self._send_request(network_id, requested)
             except (TimeoutError, SwarmletError) as error:
                 _log.debug("the engine does not list the containers on a network", reason=repr(error))
-        self._asked = asked
-        return list(asked.values())
+        self._requested = requested
+        return list(requested.values())
 
     async def close(self) -> None:
         keeping, self._keeping = self._keeping, None
@@ -97,7 +104,7 @@ class GuestNetworks:
                 _log.warning("cannot create networks for users' containers", reason=str(error))
                 is_done = False
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS if is_done else RETRY_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS if is_done else RETRY_SECONDS):
                     await self._wake.wait()
 
     async def _match(self) -> bool:
@@ -125,14 +132,14 @@ class GuestNetworks:
             _log.warning("cannot create a network for users' containers", reason=str(error))
             return False
 
-    async def _ask(self, network_id: str, asked: dict[str, pb.Guest]) -> None:
+    async def _send_request(self, network_id: str, requested: dict[str, pb.Guest]) -> None:
         for holder, place in (await self._made.on_network(network_id)).items():
-            guest = asked.get(str(place.get("EndpointID")))
-            if guest is None:
+            standalone = requested.get(str(place.get("EndpointID")))
+            if standalone is None:
                 continue
             found = pb.Guest()
-            found.CopyFrom(guest)
-            found.name = str(place.get("Name") or guest.name)
+            found.CopyFrom(standalone)
+            found.name = str(place.get("Name") or standalone.name)
             # While a container is being connected, the engine lists its endpoint as "ep-ID" instead.
             inspected = None if holder.startswith("ep-") else await self._engine.inspect(holder)
             if inspected is not None:
@@ -140,7 +147,7 @@ class GuestNetworks:
                 found.name = str(inspected.get("Name", "")).removeprefix("/") or found.name
                 del found.aliases[:]
                 found.aliases.extend(_aliases(inspected, found.endpoint_id))
-            asked[found.endpoint_id] = found
+            requested[found.endpoint_id] = found
 
 
 def _aliases(inspected: Mapping[str, Any], endpoint_id: str) -> list[str]:

@@ -8,7 +8,12 @@ from typing import Any
 
 import aiohttp
 
-from swarmlet.runtime.docker.api.connection import ASK_SECONDS_MAX, Connection, agreed_version, unavailable
+from swarmlet.runtime.docker.api.connection import (
+    REQUEST_TIMEOUT_SECONDS,
+    Connection,
+    agreed_version,
+    unavailable,
+)
 
 _PODMAN = (
     "the engine is Podman, which cannot use Swarmlet's network driver and reports health checks differently"
@@ -37,8 +42,8 @@ async def examine(url: str) -> tuple[Mapping[str, Any], str]:
 
 async def _get(connection: Connection, path: str) -> Mapping[str, Any]:
     try:
-        async with connection.request("GET", path, seconds_max=ASK_SECONDS_MAX) as response:
+        async with connection.request("GET", path, seconds_max=REQUEST_TIMEOUT_SECONDS) as response:
             document = json.loads(await response.read()) if response.ok else {}
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        raise unavailable(connection.url, error, ASK_SECONDS_MAX) from error
+        raise unavailable(connection.url, error, REQUEST_TIMEOUT_SECONDS) from error
     return document if isinstance(document, dict) else {}

@@ -149,7 +149,7 @@ async def prune(engine: Engine, options: pb.PruneOptions) -> pb.NodePruned:
     # What was cached while images were built has no labels, and its age is given as a duration.
     age: Any = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
     builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
-    pruned.reclaimed_bytes += sum(int(answer.get("SpaceReclaimed") or 0) for answer in (images, builds))
+    pruned.reclaimed_bytes += sum(int(response.get("SpaceReclaimed") or 0) for response in (images, builds))
     return pruned
 
 

@@ -95,8 +95,8 @@ class ControlGroups:
                 "cpu": {"cpu.cfs_period_us": str(_CPU_PERIOD_MICROSECONDS), "cpu.cfs_quota_us": quota},
                 "pids": {"pids.max": str(limits.pids)},
             }
-        wanted = {"memory": limits.memory_bytes, "cpu": limits.nano_cpus, "pids": limits.pids}
-        return {name: values for name, values in chosen.items() if wanted[name] > 0}
+        desired = {"memory": limits.memory_bytes, "cpu": limits.nano_cpus, "pids": limits.pids}
+        return {name: values for name, values in chosen.items() if desired[name] > 0}
 
     def _delegate(self) -> None:
         """Version 2 offers a controller to children only when every parent was told to."""

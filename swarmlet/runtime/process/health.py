@@ -12,7 +12,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
-from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.container_state import ContainerState
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,9 @@ class HealthCheck:
         return HealthCheck(tuple(words), **{name: value for name, value in given.items() if value})
 
 
-async def keep_checking(check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: Life) -> None:
+async def keep_checking(
+    check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: ContainerState
+) -> None:
     """Returns once the task is unhealthy; it is not probed again, because it will be stopped.
 
     `probe` is given the timeout in seconds and returns whether the task answered well in time.

@@ -185,8 +185,10 @@ async def read_logs(
     If neither stdout nor stderr is requested, both are read.
     """
     both = options.stdout == options.stderr
-    wanted = {pb.LOG_STREAM_STDOUT: options.stdout or both, pb.LOG_STREAM_STDERR: options.stderr or both}
-    files = [LogFile(directory / name, stream, clock) for stream, name in LOG_FILES.items() if wanted[stream]]
+    desired = {pb.LOG_STREAM_STDOUT: options.stdout or both, pb.LOG_STREAM_STDERR: options.stderr or both}
+    files = [
+        LogFile(directory / name, stream, clock) for stream, name in LOG_FILES.items() if desired[stream]
+    ]
     since = options.since.ToDatetime(tzinfo=UTC) if options.HasField("since") else None
     loop = asyncio.get_running_loop()
 
@@ -198,8 +200,8 @@ async def read_logs(
         return
     while True:
         was_ended = ended.is_set()
-        news = itertools.chain.from_iterable(_read(file, to_the_end=was_ended) for file in files)
-        for record in await loop.run_in_executor(executor, list, news):
+        updates = itertools.chain.from_iterable(_read(file, to_the_end=was_ended) for file in files)
+        for record in await loop.run_in_executor(executor, list, updates):
             yield record
         if was_ended:
             return
@@ -214,8 +216,8 @@ def _history(files: list[LogFile], options: pb.LogOptions, since: datetime | Non
     merged: Iterable[LogRecord] = heapq.merge(
         *(_read(file, to_the_end=not options.follow) for file in files), key=lambda record: record.timestamp
     )
-    wanted = (record for record in merged if since is None or record.timestamp >= since)
-    yield from wanted if options.tail < 0 else deque(wanted, maxlen=options.tail)
+    desired = (record for record in merged if since is None or record.timestamp >= since)
+    yield from desired if options.tail < 0 else deque(desired, maxlen=options.tail)
 
 
 def _read(file: LogFile, *, to_the_end: bool) -> Iterator[LogRecord]:

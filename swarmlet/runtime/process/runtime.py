@@ -68,7 +68,7 @@ from swarmlet.runtime.process.logs import LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
 from swarmlet.runtime.task_files import TaskFiles
-from swarmlet.util.task_set import Background, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, first_of, to_the_end
 
 T = TypeVar("T")
 
@@ -121,7 +121,7 @@ class ProcessRuntime:
         self._programs: dict[str, SupervisedProgram] = {}
         self._records: dict[str, TaskRecord] = {}
         self._clocks: dict[str, LogClock] = {}
-        self.background = Background()
+        self.background = TaskSet()
         self._noting_logs: asyncio.Task[None] | None = None
 
     async def describe(self) -> pb.NodeDescription:
@@ -344,13 +344,13 @@ class ProcessController(Controller):
         await self._until_ended(self._existing())
 
     async def shutdown(self) -> None:
-        program = await self._told_to_end()
+        program = await self._stop_requested()
         if program is not None:
             spec = self._task.spec.container_spec
             await program.stop(stop_signal_of(spec), stop_grace_seconds_of(spec))
 
     async def terminate(self) -> None:
-        program = await self._told_to_end()
+        program = await self._stop_requested()
         if program is not None:
             await program.kill()
 
@@ -359,7 +359,7 @@ class ProcessController(Controller):
         await self._runtime.in_thread(lambda: self._runtime.files.remove(self._task.id))
 
     async def remove(self) -> None:
-        await self._told_to_end()
+        await self._stop_requested()
         await self._runtime.forget(self._task.id)
 
     def container_status(self) -> pb.ContainerStatus | None:
@@ -467,7 +467,7 @@ class ProcessController(Controller):
             raise TaskFailed(f"task: was not started on node {self._runtime.hostname}, or was removed")
         return program
 
-    async def _told_to_end(self) -> SupervisedProgram | None:
+    async def _stop_requested(self) -> SupervisedProgram | None:
         """Prevents further starts and health checks. Returns the program if it was ever started."""
         self._stopping.set()
         if self._checking is not None:

@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.runtime import procfs
-from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.procfs import ProcessRecord, ProcessTable
 
 KILLED_EXIT_CODE = 128 + signal.SIGKILL
 _OUTPUT_BYTES_MAX = 4096
 _PIPE_BYTES = 1 << 16
-_SUPERVISOR_SECONDS_MAX = 2.0
+_SUPERVISOR_TIMEOUT_SECONDS = 2.0
 """How long the supervisor may take to write the exit code of a program that was killed."""
 _SWEEPS_MAX = 10
 _RETRY_SECONDS = 1.0
@@ -153,7 +153,7 @@ class Program:
         return {name: f"SWARMLET_VARIABLE_{number}" for number, name in enumerate(lost)}
 
 
-class SupervisedProgram(Life):
+class SupervisedProgram(ContainerState):
     """One program that runs or has ended. Made by `launch` or `adopt`; lives until the daemon ends."""
 
     def __init__(self, directory: Path, program: ProcessRecord | None, supervisor: ProcessRecord) -> None:
@@ -207,7 +207,7 @@ class SupervisedProgram(Life):
         while not self.ended.is_set():
             self.signal(signal.SIGKILL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.ended.wait(), _SUPERVISOR_SECONDS_MAX)
+                await asyncio.wait_for(self.ended.wait(), _SUPERVISOR_TIMEOUT_SECONDS)
                 return
             procfs.send_signal(self._supervisor, signal.SIGKILL)
 

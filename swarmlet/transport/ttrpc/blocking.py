@@ -96,7 +96,7 @@ class BlockingChannel:
     def __init__(self, socket: str | os.PathLike[str], *, answer_bytes_max: int | None = None) -> None:
         """A longer answer to a call that is no stream is a failure, as gRPC's limit has it."""
         self._socket = socket
-        self._answer_bytes_max = answer_bytes_max
+        self._response_bytes_max = answer_bytes_max
         self._connections: WeakSet[_Connection] = WeakSet()
         self._lock = threading.Lock()
 
@@ -118,10 +118,10 @@ class BlockingChannel:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> A:
             with self._connect(timeout) as connection:
                 connection.begin(path, request_serializer(request), metadata)
-                answer = connection.answer()
-            if self._answer_bytes_max is not None and len(answer) > self._answer_bytes_max:
-                raise CallFailed(StatusCode.RESOURCE_EXHAUSTED, f"an answer of {len(answer)} bytes")
-            return response_deserializer(answer)
+                response = connection.answer()
+            if self._response_bytes_max is not None and len(response) > self._response_bytes_max:
+                raise CallFailed(StatusCode.RESOURCE_EXHAUSTED, f"an answer of {len(response)} bytes")
+            return response_deserializer(response)
 
         return call
 
@@ -172,8 +172,8 @@ class Stub:
         if method is None:
             raise AttributeError(f"{self._service.full_name} has no method {name}")
         sends = "stream" if method.client_streaming else "unary"
-        answers = "stream" if method.server_streaming else "unary"
-        make = getattr(self._channel, f"{sends}_{answers}")
+        responses = "stream" if method.server_streaming else "unary"
+        make = getattr(self._channel, f"{sends}_{responses}")
         called: Callable[..., Any] = make(
             f"/{self._service.full_name}/{name}",
             GetMessageClass(method.input_type).SerializeToString,

@@ -67,7 +67,7 @@ _WORK_OF_A_TURN = 64
 
 
 @dataclass(frozen=True)
-class _Place:
+class _Location:
     template: str
     position: int
 
@@ -87,13 +87,13 @@ class _Place:
 class _Token:
     kind: str
     text: str
-    place: _Place
+    place: _Location
 
     def error(self, reason: str) -> TemplateError:
         return TemplateError(f'{self.place}: executing "" at <{self.text}>: {reason}')
 
 
-_END = _Token("end", "", _Place("", 0))
+_END = _Token("end", "", _Location("", 0))
 
 
 @dataclass
@@ -178,7 +178,7 @@ def _parse(text: str, functions: Functions) -> list[Node]:
     while (start := text.find("{{", position)) >= 0:
         action = _ACTION.match(text, start)
         if action is None:
-            raise _Place(text, len(text)).error("unclosed action")
+            raise _Location(text, len(text)).error("unclosed action")
         literal = text[position:start]
         literal = literal.lstrip() if trim else literal
         literal = literal.rstrip() if action["left"] else literal
@@ -191,9 +191,9 @@ def _parse(text: str, functions: Functions) -> list[Node]:
             continue
         trim = body.endswith("-") and body[-2:-1].isspace()
         tokens = list(_tokens(text, action.start("body"), body[:-1] if trim else body))
-        _take_action(tokens, stack, functions, _Place(text, position))
+        _take_action(tokens, stack, functions, _Location(text, position))
     if len(stack) > 1:
-        raise _Place(text, len(text)).error("unexpected EOF")
+        raise _Location(text, len(text)).error("unexpected EOF")
     rest = text[position:]
     root.add(_text(rest.lstrip() if trim else rest))
     return root.body
@@ -210,13 +210,13 @@ def _tokens(template: str, start: int, body: str) -> Iterator[_Token]:
         match = _TOKEN.match(body, position)
         if match is None or match.lastgroup is None:
             rest = body[position:].strip()
-            raise _Place(template, start + position).error(f"unexpected {rest[:1]!r} in command")
-        place = _Place(template, start + match.start(match.lastgroup))
+            raise _Location(template, start + position).error(f"unexpected {rest[:1]!r} in command")
+        place = _Location(template, start + match.start(match.lastgroup))
         yield _Token(match.lastgroup, match[match.lastgroup], place)
         position = match.end()
 
 
-def _take_action(tokens: list[_Token], stack: list[_Block], functions: Functions, place: _Place) -> None:
+def _take_action(tokens: list[_Token], stack: list[_Block], functions: Functions, place: _Location) -> None:
     if len(stack) > _NESTING_MAX:
         raise place.error("nested too deep")
     keyword = tokens[0].text if tokens and tokens[0].text in _KEYWORDS else ""
@@ -246,7 +246,7 @@ def _take_action(tokens: list[_Token], stack: list[_Block], functions: Functions
             stack[-1].add(_set_node(names[-1], expression, is_new=is_new))
 
 
-def _open_block(tokens: list[_Token], functions: Functions, place: _Place) -> _Block:
+def _open_block(tokens: list[_Token], functions: Functions, place: _Location) -> _Block:
     names, condition = _Parser(tokens[1:], functions, place).pipeline()
     return _Block(tokens[0].text, condition, names)
 
@@ -303,7 +303,7 @@ def _range(block: _Block, value: Any, scope: _Scope) -> str:
 class _Parser:
     """Reads the tokens of one action."""
 
-    def __init__(self, tokens: list[_Token], functions: Functions, place: _Place) -> None:
+    def __init__(self, tokens: list[_Token], functions: Functions, place: _Location) -> None:
         self._tokens = [*tokens, _END]
         self._functions = functions
         self._next = 0

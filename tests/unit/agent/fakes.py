@@ -11,7 +11,7 @@ from typing import Any
 
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.link import ManagerLink
-from swarmlet.agent.task_store import FileJournal, TableMemory, TaskJournal
+from swarmlet.agent.task_store import FileTaskStore, TableMemory, TaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
@@ -19,7 +19,7 @@ from swarmlet.network.table import ServiceProxy
 from tests.builders import NOW, a_service, a_task
 from tests.simulated import NoProxy, SimulatedRuntime
 
-PATIENCE_SECONDS = 10.0
+TIMEOUT_SECONDS = 10.0
 NODE_ID = "node1"
 
 
@@ -65,7 +65,7 @@ class FakeManager:
         self.say(None)
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             async with self._heard:
                 await self._heard.wait_for(condition)
 
@@ -84,11 +84,11 @@ class FakeManager:
             self._heard.notify_all()
 
     async def answer(
-        self, answers: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
+        self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
-        async for answer in answers:
+        async for response in responses:
             async with self._heard:
-                self.answers.append(answer)
+                self.answers.append(response)
                 self._heard.notify_all()
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
@@ -164,7 +164,7 @@ def make_agent(
     *,
     node_id: str = NODE_ID,
     network: ServiceProxy | None = None,
-    journal: TaskJournal | None = None,
+    journal: TaskStore | None = None,
     tables: TableMemory | None = None,
 ) -> Agent:
     return Agent(
@@ -176,7 +176,7 @@ def make_agent(
         rng=random.Random(1),
         boot_id="boot",
         address="127.0.0.1",
-        journal=journal or FileJournal(state_dir / "tasks"),
+        journal=journal or FileTaskStore(state_dir / "tasks"),
         tables=tables,
     )
 

@@ -10,14 +10,14 @@ import pytest
 
 from swarmlet.agent import agent as agents
 from swarmlet.agent import readiness
-from swarmlet.agent.task_store import FileJournal
+from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, NotLeader, Unavailable
 from swarmlet.network.table import EndpointTable
 from tests.builders import a_service, a_task
 from tests.sim.clock import run_virtually
 from tests.simulated import Behaviour, NoProxy, SimulatedRuntime
-from tests.unit.agent.fakes import NODE_ID, PATIENCE_SECONDS, FakeManager, an_agent, assigned
+from tests.unit.agent.fakes import NODE_ID, TIMEOUT_SECONDS, FakeManager, an_agent, assigned
 
 RUNNING = pb.TASK_STATE_RUNNING
 SHUTDOWN = pb.TASK_STATE_SHUTDOWN
@@ -133,7 +133,7 @@ async def test_a_task_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
 
         await _until_gone(runtime)
 
-    assert FileJournal(tmp_path / "tasks").load() == []
+    assert FileTaskStore(tmp_path / "tasks").load() == []
 
 
 async def test_a_node_that_leaves_also_removes_what_it_was_about_to_remove(tmp_path: Path) -> None:
@@ -334,7 +334,7 @@ async def test_a_node_whose_runtime_does_not_answer_says_so_until_it_does(
 async def test_a_slow_runtime_keeps_nobody_waiting_until_it_counts_as_hung(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readiness, "PATIENCE_SECONDS", 0.02)
+    monkeypatch.setattr(readiness, "TIMEOUT_SECONDS", 0.02)
     monkeypatch.setattr(agents, "RUNTIME_RETRY_SECONDS", 0.02)
     manager, runtime = FakeManager(), AwayRuntime("h")
 
@@ -356,14 +356,14 @@ def test_a_slow_runtime_delays_only_the_first_attempt_to_reach_the_leader() -> N
     async def seconds_waited() -> float:
         runtime = AwayRuntime("h")
         runtime.answers.clear()
-        asked = readiness.Readiness(runtime, FakeManager())
+        requested = readiness.Readiness(runtime, FakeManager())
         began = asyncio.get_running_loop().time()
         for _ in range(5):
-            assert await asked.describe() is None
-        await asked.close()
+            assert await requested.describe() is None
+        await requested.close()
         return asyncio.get_running_loop().time() - began
 
-    assert run_virtually(seconds_waited) == pytest.approx(readiness.PATIENCE_SECONDS, abs=0.1)
+    assert run_virtually(seconds_waited) == pytest.approx(readiness.TIMEOUT_SECONDS, abs=0.1)
 
 
 async def test_a_runtime_that_goes_away_for_long_ends_the_session(
@@ -396,7 +396,7 @@ async def test_a_version_is_confirmed_after_the_proxy_took_it_up(tmp_path: Path)
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network):
         version = manager.assign(complete=True, services=[pb.ServiceEndpoints(service_id="s")])
         await manager.until(lambda: len(manager.hellos) == 1)
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await network.called.wait()
         assert manager.applied == []
 
@@ -485,7 +485,7 @@ async def test_logs_are_sent_to_whoever_subscribes(tmp_path: Path) -> None:
 
 async def test_networks_are_examined_for_whoever_asks_and_a_failure_is_reported(tmp_path: Path) -> None:
     class Broken(NoProxy):
-        async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
             if examination.service_id == "broken":
                 raise OSError("no such device")
             return pb.NetworkReport(balancer="nftables")
@@ -509,7 +509,7 @@ async def test_many_commands_may_wait_for_published_ports_at_once(tmp_path: Path
     all_ask = asyncio.Barrier(commands)
 
     class Busy(NoProxy):
-        async def examine(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
             await all_ask.wait()
             return pb.NetworkReport()
 
@@ -545,7 +545,7 @@ class _SlowProxy(NoProxy):
 
 
 async def _until_gone(runtime: SimulatedRuntime) -> None:
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while await runtime.leftovers():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 

@@ -46,8 +46,8 @@ async def test_an_agent_keeps_what_the_next_manager_does_not_repeat(tmp_path: Pa
         )
         await manager.until(lambda: version in manager.applied)
 
-    said = [(hello.services_digest, hello.nodes_digest) for hello in manager.hellos]
-    assert said == [(b"", b""), (b"s1", b"n1")]
+    output = [(hello.services_digest, hello.nodes_digest) for hello in manager.hellos]
+    assert output == [(b"", b""), (b"s1", b"n1")]
     assert network.services == ["published", "new"]
     assert network.nodes == ["node2"]
 

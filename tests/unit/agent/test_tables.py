@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.network.table import EndpointTable
 from tests.simulated import NoProxy, SimulatedRuntime
-from tests.unit.agent.fakes import PATIENCE_SECONDS, FakeManager, an_agent
+from tests.unit.agent.fakes import TIMEOUT_SECONDS, FakeManager, an_agent
 
 TABLE = EndpointTable(
     [pb.ServiceEndpoints(service_id="s", service_name="web")],
@@ -95,7 +95,7 @@ class _SlowMemory:
 
     def save(self, table: EndpointTable) -> None:
         self.saving.set()
-        self.go_on.wait(PATIENCE_SECONDS)
+        self.go_on.wait(TIMEOUT_SECONDS)
         self.saved.append(table)
 
 
@@ -122,7 +122,7 @@ async def test_an_agent_has_ended_only_when_its_last_save_has(tmp_path: Path) ->
     manager, tables = FakeManager(), _SlowMemory()
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, tables=tables) as agent:
         manager.assign(complete=True, services=TABLE.services)
-        assert await asyncio.to_thread(tables.saving.wait, PATIENCE_SECONDS)
+        assert await asyncio.to_thread(tables.saving.wait, TIMEOUT_SECONDS)
 
         stopping = asyncio.create_task(agent.stop())
         done, _ = await asyncio.wait({stopping}, timeout=0.1)

@@ -7,24 +7,24 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from swarmlet.agent.task_store import FileJournal
+from swarmlet.agent.task_store import FileTaskStore
 from tests.builders import a_service, a_task
 
 
 def test_what_was_put_is_loaded_until_it_is_removed(tmp_path: Path) -> None:
-    journal = FileJournal(tmp_path)
+    journal = FileTaskStore(tmp_path)
     kept, removed = a_task(a_service()), a_task(a_service())
 
     for task in (kept, removed):
         journal.put(task)
     journal.remove(removed.id)
 
-    assert FileJournal(tmp_path).load() == [kept]
+    assert FileTaskStore(tmp_path).load() == [kept]
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xff\xff", a_task(a_service()).SerializeToString()])
 def test_a_file_that_a_loss_of_power_damaged_is_told_of_once(tmp_path: Path, content: bytes) -> None:
-    journal = FileJournal(tmp_path)
+    journal = FileTaskStore(tmp_path)
     kept = a_task(a_service())
     journal.put(kept)
     (tmp_path / "damaged.task").write_bytes(content)
@@ -42,6 +42,6 @@ def test_a_file_that_a_loss_of_power_damaged_is_told_of_once(tmp_path: Path, con
 def test_a_file_that_was_being_written_is_gone(tmp_path: Path) -> None:
     (tmp_path / "half.new").write_bytes(b"")
 
-    FileJournal(tmp_path).load()
+    FileTaskStore(tmp_path).load()
 
     assert list(tmp_path.iterdir()) == []

@@ -10,8 +10,7 @@ import pytest
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 
 DOCUMENTS = Path(__file__).parent / "documents"
 KIND_OF: dict[str, type[Message]] = {
@@ -50,18 +49,18 @@ def every_key_changed(value: Any) -> Any:
 def test_document_is_written_back_key_for_key(name: str) -> None:
     document = load(name)
 
-    message = dockerjson.from_docker(KIND_OF[name], document)
+    message = docker_json.from_docker(KIND_OF[name], document)
 
-    assert dockerjson.to_docker(message) == document
+    assert docker_json.to_docker(message) == document
 
 
 @pytest.mark.parametrize("name", KIND_OF)
 def test_keys_are_read_in_any_case(name: str) -> None:
     document = load(name)
 
-    message = dockerjson.from_docker(KIND_OF[name], every_key_changed(document))
+    message = docker_json.from_docker(KIND_OF[name], every_key_changed(document))
 
-    assert message == dockerjson.from_docker(KIND_OF[name], document)
+    assert message == docker_json.from_docker(KIND_OF[name], document)
 
 
 def test_every_document_is_covered() -> None:
@@ -69,7 +68,7 @@ def test_every_document_is_covered() -> None:
 
 
 def test_service_has_what_its_document_says() -> None:
-    service = dockerjson.from_docker(pb.Service, load("service"))
+    service = docker_json.from_docker(pb.Service, load("service"))
 
     container = service.spec.task_template.container_spec
     assert service.id == "9mnpnzenvg8p8tdbtq4wvbkcz"
@@ -95,13 +94,13 @@ def test_service_has_what_its_document_says() -> None:
 
 
 def test_global_service_is_told_by_an_empty_object() -> None:
-    service = dockerjson.from_docker(pb.Service, load("global"))
+    service = docker_json.from_docker(pb.Service, load("global"))
 
     assert service.spec.mode.WhichOneof("mode") == "global"
 
 
 def test_secret_data_is_base64() -> None:
-    assert dockerjson.from_docker(pb.Secret, load("secret")).spec.data == b"secret bytes\x00\xff"
+    assert docker_json.from_docker(pb.Secret, load("secret")).spec.data == b"secret bytes\x00\xff"
 
 
 def test_create_request_of_a_docker_client_is_read() -> None:
@@ -121,22 +120,22 @@ def test_create_request_of_a_docker_client_is_read() -> None:
         }"""
     )
 
-    spec = dockerjson.from_docker(pb.ServiceSpec, request)
+    spec = docker_json.from_docker(pb.ServiceSpec, request)
 
     assert spec.name == "web"
     assert not spec.task_template.container_spec.HasField("init")
     assert spec.task_template.restart_policy.condition == pb.RESTART_CONDITION_ANY
     assert spec.mode.replicated.replicas == 3
-    port = dockerjson.to_docker(spec)["EndpointSpec"]["Ports"][0]
+    port = docker_json.to_docker(spec)["EndpointSpec"]["Ports"][0]
     assert port == {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"}
 
 
 def test_objects_without_content_have_what_docker_always_writes() -> None:
     zero = "0001-01-01T00:00:00Z"
 
-    service = dockerjson.to_docker(pb.Service())
-    task = dockerjson.to_docker(pb.Task())
-    node = dockerjson.to_docker(pb.Node())
+    service = docker_json.to_docker(pb.Service())
+    task = docker_json.to_docker(pb.Task())
+    node = docker_json.to_docker(pb.Node())
 
     assert service == {
         "ID": "",
@@ -158,8 +157,8 @@ def test_what_is_internal_is_neither_written_nor_read() -> None:
     task = pb.Task(service_name="web", start_after=Timestamp(seconds=1))
     task.spec.container_spec.pull_auth = b"SECRET"
 
-    document = json.dumps([dockerjson.to_docker(cluster), dockerjson.to_docker(task)])
-    read = dockerjson.from_docker(
+    document = json.dumps([docker_json.to_docker(cluster), docker_json.to_docker(task)])
+    read = docker_json.from_docker(
         pb.ContainerSpec, {"PullAuth": "U0VDUkVU", "pullAuth": "U0VDUkVU", "pull_auth": "U0VDUkVU"}
     )
 
@@ -181,21 +180,21 @@ def test_what_is_internal_is_neither_written_nor_read() -> None:
     ],
 )
 def test_task_states_have_dockers_words(state: pb.TaskState.ValueType, word: str) -> None:
-    assert dockerjson.to_docker(pb.TaskStatus(state=state))["State"] == word
-    assert dockerjson.from_docker(pb.TaskStatus, {"State": word}).state == state
+    assert docker_json.to_docker(pb.TaskStatus(state=state))["State"] == word
+    assert docker_json.from_docker(pb.TaskStatus, {"State": word}).state == state
 
 
 def test_a_word_of_a_newer_version_is_shown_by_its_number() -> None:
     status = pb.NodeStatus.FromString(b"\x08\x63")
 
-    assert dockerjson.to_docker(status)["State"] == "99"
+    assert docker_json.to_docker(status)["State"] == "99"
 
 
 @pytest.mark.parametrize("ratio", [0.1, 0.25, 0.05, 1 / 3, 0.999999, 1e-7])
 def test_a_ratio_is_written_as_short_as_go_writes_it(ratio: float) -> None:
     config = pb.UpdateConfig(max_failure_ratio=ratio)
 
-    written = dockerjson.to_docker(config)["MaxFailureRatio"]
+    written = docker_json.to_docker(config)["MaxFailureRatio"]
 
     assert len(repr(written)) <= len("0.33333334")
     assert pb.UpdateConfig(max_failure_ratio=written) == config
@@ -204,12 +203,12 @@ def test_a_ratio_is_written_as_short_as_go_writes_it(ratio: float) -> None:
 def test_the_largest_number_reads_back_from_its_shortest_form() -> None:
     config = pb.UpdateConfig(max_failure_ratio=3.4028234663852886e38)
 
-    document = dockerjson.to_docker(config)
+    document = docker_json.to_docker(config)
 
     assert document["MaxFailureRatio"] == 3.4028235e38
-    assert dockerjson.from_docker(pb.UpdateConfig, document) == config
+    assert docker_json.from_docker(pb.UpdateConfig, document) == config
 
 
 def test_time_that_docker_has_no_form_for_is_not_written() -> None:
     with pytest.raises(ValueError, match="years 1 to 9999"):
-        dockerjson.to_docker(pb.Secret(created_at=Timestamp(seconds=10**15)))
+        docker_json.to_docker(pb.Secret(created_at=Timestamp(seconds=10**15)))

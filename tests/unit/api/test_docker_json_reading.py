@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 from swarmlet.api.errors import InvalidArgument
 
 
@@ -93,7 +92,7 @@ def container(**fields: Any) -> dict[str, Any]:
 )
 def test_what_does_not_fit_is_refused_with_its_place(document: Any, complaint: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        dockerjson.from_docker(pb.Service, document)
+        docker_json.from_docker(pb.Service, document)
 
     assert refused.value.message == complaint
 
@@ -101,7 +100,7 @@ def test_what_does_not_fit_is_refused_with_its_place(document: Any, complaint: s
 @pytest.mark.parametrize("data", ["*", "YQ", "YQ==YQ==", "grün", 7, ["YQ=="]])
 def test_data_that_is_not_base64_is_refused_without_being_shown(data: object) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        dockerjson.from_docker(pb.SecretSpec, {"Name": "key", "Data": data})
+        docker_json.from_docker(pb.SecretSpec, {"Name": "key", "Data": data})
 
     assert refused.value.message == "Data: expected a string in base64"
 
@@ -110,14 +109,14 @@ def test_data_that_is_not_base64_is_refused_without_being_shown(data: object) ->
 def test_words_are_read_in_any_case(word: str) -> None:
     key = "Availability" if word == "DRAIN" else "Role"
 
-    spec = dockerjson.from_docker(pb.NodeSpec, {key: word})
+    spec = docker_json.from_docker(pb.NodeSpec, {key: word})
 
-    assert dockerjson.to_docker(spec)[key] == word.lower()
+    assert docker_json.to_docker(spec)[key] == word.lower()
 
 
 def test_an_unknown_word_names_the_allowed_ones() -> None:
     with pytest.raises(InvalidArgument) as refused:
-        dockerjson.from_docker(pb.UpdateStatus, {"State": "stuck"})
+        docker_json.from_docker(pb.UpdateStatus, {"State": "stuck"})
 
     assert refused.value.message == (
         'invalid State: "stuck", expected one of updating, paused, completed, '
@@ -138,22 +137,22 @@ def test_an_unknown_word_names_the_allowed_ones() -> None:
     ],
 )
 def test_times_are_read_in_every_form_of_rfc_3339(text: str, seconds: int, nanos: int) -> None:
-    secret = dockerjson.from_docker(pb.Secret, {"CreatedAt": text})
+    secret = docker_json.from_docker(pb.Secret, {"CreatedAt": text})
 
     assert (secret.created_at.seconds, secret.created_at.nanos) == (seconds, nanos)
 
 
 def test_the_zero_time_is_no_time() -> None:
-    status = dockerjson.from_docker(pb.UpdateStatus, {"StartedAt": dockerjson.ZERO_TIME})
+    status = docker_json.from_docker(pb.UpdateStatus, {"StartedAt": docker_json.ZERO_TIME})
 
     assert not status.HasField("started_at")
 
 
 def test_the_epoch_is_a_time() -> None:
-    status = dockerjson.from_docker(pb.UpdateStatus, {"StartedAt": "1970-01-01T00:00:00Z"})
+    status = docker_json.from_docker(pb.UpdateStatus, {"StartedAt": "1970-01-01T00:00:00Z"})
 
     assert status.HasField("started_at")
-    assert dockerjson.to_docker(status) == {"StartedAt": "1970-01-01T00:00:00Z"}
+    assert docker_json.to_docker(status) == {"StartedAt": "1970-01-01T00:00:00Z"}
 
 
 @pytest.mark.parametrize(
@@ -169,4 +168,4 @@ def test_the_epoch_is_a_time() -> None:
     ],
 )
 def test_what_go_lets_pass_passes(kind: type[Message], document: Any, same_as: Any) -> None:
-    assert dockerjson.from_docker(kind, document) == dockerjson.from_docker(kind, same_as)
+    assert docker_json.from_docker(kind, document) == docker_json.from_docker(kind, same_as)

@@ -11,8 +11,7 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 from swarmlet.api.errors import InvalidArgument
 from tests.unit.api.strategies import messages, without_empty_always
 
@@ -41,7 +40,7 @@ slow_to_draw = settings(
 def test_what_was_written_reads_back_the_same(kind: type[Message], data: st.DataObject) -> None:
     message = without_empty_always(data.draw(messages(kind)))
 
-    read = dockerjson.from_docker(kind, json.loads(json.dumps(dockerjson.to_docker(message))))
+    read = docker_json.from_docker(kind, json.loads(json.dumps(docker_json.to_docker(message))))
 
     assert read == message
     assert read.SerializeToString(deterministic=True) == message.SerializeToString(deterministic=True)
@@ -51,9 +50,9 @@ def test_what_was_written_reads_back_the_same(kind: type[Message], data: st.Data
 @slow_to_draw
 @given(data=st.data())
 def test_what_was_read_is_written_the_same(kind: type[Message], data: st.DataObject) -> None:
-    written = dockerjson.to_docker(data.draw(messages(kind)))
+    written = docker_json.to_docker(data.draw(messages(kind)))
 
-    assert dockerjson.to_docker(dockerjson.from_docker(kind, written)) == written
+    assert docker_json.to_docker(docker_json.from_docker(kind, written)) == written
 
 
 _JSON = st.recursive(
@@ -68,15 +67,15 @@ _JSON = st.recursive(
 def test_a_document_with_anything_anywhere_is_read_or_refused(
     message: pb.Service, data: st.DataObject
 ) -> None:
-    document = dockerjson.to_docker(message)
+    document = docker_json.to_docker(message)
     _put_somewhere(document, data.draw(_JSON), data)
 
     try:
-        read = dockerjson.from_docker(pb.Service, document)
+        read = docker_json.from_docker(pb.Service, document)
     except InvalidArgument as error:
         assert "expected" in error.message or "only one of" in error.message
     else:
-        assert dockerjson.from_docker(pb.Service, dockerjson.to_docker(read)) == without_empty_always(read)
+        assert docker_json.from_docker(pb.Service, docker_json.to_docker(read)) == without_empty_always(read)
 
 
 def _put_somewhere(container: Any, value: Any, data: st.DataObject) -> None:
@@ -96,6 +95,6 @@ def test_maps_of_messages_and_numbers_beyond_single_precision_survive() -> None:
         {"text": "x", "number": 0.1, "whole": 3, "yes": True, "none": None, "deep": {"a": [1, {}]}}
     )
 
-    read = dockerjson.from_docker(Struct, json.loads(json.dumps(dockerjson.to_docker(message))))
+    read = docker_json.from_docker(Struct, json.loads(json.dumps(docker_json.to_docker(message))))
 
     assert read == message

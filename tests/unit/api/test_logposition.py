@@ -30,11 +30,11 @@ def test_whoever_goes_on_gets_every_line_once(written: list[tuple[str, int]], da
 
     seen += position.new_of(log[: data.draw(st.integers(0, len(log)))])
     for _ in range(2):
-        asked = position.resumed()
+        requested = position.resumed()
         sent = [
             line
             for line in log
-            if line.timestamp.ToNanoseconds() >= options_for(line.task_id, asked).since.ToNanoseconds()
+            if line.timestamp.ToNanoseconds() >= options_for(line.task_id, requested).since.ToNanoseconds()
         ]
         seen += position.new_of(sent[: data.draw(st.integers(0, len(sent)))])
     position.resumed()
@@ -47,11 +47,11 @@ def test_of_a_task_that_was_silent_all_new_lines_are_asked_for() -> None:
     position = LogPosition(pb.LogOptions(follow=True, tail=3), NOW)
     position.new_of([a_line("talker", 60, "hello")])
 
-    asked = position.resumed()
+    requested = position.resumed()
 
-    assert asked.tail == -1
-    assert asked.since.ToDatetime() == NOW.replace(tzinfo=None)
-    assert options_for("silent", asked) == asked
-    assert options_for("talker", asked).since.ToDatetime() == (NOW + timedelta(seconds=58)).replace(
+    assert requested.tail == -1
+    assert requested.since.ToDatetime() == NOW.replace(tzinfo=None)
+    assert options_for("silent", requested) == requested
+    assert options_for("talker", requested).since.ToDatetime() == (NOW + timedelta(seconds=58)).replace(
         tzinfo=None
     )

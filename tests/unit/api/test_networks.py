@@ -1,4 +1,4 @@
-"""The addresses of IPv6 subnets that guests get, beside those that the cluster gives."""
+"""The addresses of IPv6 subnets that standalone containers get, beside those that the cluster gives."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_occupying, is_running, is_terminal, is_wanted, may_move
+from swarmlet.api.taskstate import is_desired, is_occupying, is_running, is_terminal, may_move
 
 STATES = pb.TaskState.values()
 ENDS = {
@@ -46,7 +46,7 @@ def test_observed_states_only_move_forward_and_an_end_is_final() -> None:
 def test_a_task_is_wanted_until_it_ends_or_shall_end(
     state: pb.TaskState.ValueType, desired: pb.TaskState.ValueType, wanted: bool
 ) -> None:
-    assert is_wanted(a_task(state, desired)) == wanted
+    assert is_desired(a_task(state, desired)) == wanted
 
 
 def test_a_task_runs_when_it_does_and_shall() -> None:

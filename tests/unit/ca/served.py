@@ -91,10 +91,10 @@ async def refusal(
 ) -> tuple[grpc.StatusCode, str]:
     """How a call is refused; fails when it is answered."""
     try:
-        answer = await call(channel, method, timeout_seconds=timeout_seconds)
+        response = await call(channel, method, timeout_seconds=timeout_seconds)
     except grpc.aio.AioRpcError as error:
         return error.code(), error.details() or ""
-    raise AssertionError(f"{method} was answered with {answer}")
+    raise AssertionError(f"{method} was answered with {response}")
 
 
 class _Methods(grpc.GenericRpcHandler):  # type: ignore[type-arg]

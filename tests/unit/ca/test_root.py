@@ -101,9 +101,11 @@ def test_leaf_states_node_role_and_cluster_and_serves_both_sides() -> None:
 def test_answer_is_the_leaf_and_then_the_root() -> None:
     root = RootCA.create(NOW)
 
-    answer = root.sign(new_key_and_csr()[1], node_id="n1", role=pb.NODE_ROLE_WORKER, cluster_id="c1", now=NOW)
+    response = root.sign(
+        new_key_and_csr()[1], node_id="n1", role=pb.NODE_ROLE_WORKER, cluster_id="c1", now=NOW
+    )
 
-    assert split_certificates(answer)[1:] == split_certificates(root.certificate_pem)
+    assert split_certificates(response)[1:] == split_certificates(root.certificate_pem)
 
 
 def test_what_the_request_asks_for_is_ignored() -> None:

@@ -110,11 +110,11 @@ async def test_a_rotation_that_is_begun_again_leaves_no_node_alone() -> None:
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
 
     assert not cluster.root_ca.rotation.signs
-    told = rotation.trusted_roots_pem(cluster.root_ca)
+    reported = rotation.trusted_roots_pem(cluster.root_ca)
     rotation.let_sign(cluster)
     by_second = certified(cluster, "second")
 
-    assert await all_can_talk(before.with_roots(told), by_first.with_roots(told), by_first, by_second)
+    assert await all_can_talk(before.with_roots(reported), by_first.with_roots(reported), by_first, by_second)
 
 
 async def test_a_rotation_that_is_taken_back_leaves_no_node_alone() -> None:
@@ -125,11 +125,11 @@ async def test_a_rotation_that_is_taken_back_leaves_no_node_alone() -> None:
     by_next = certified(cluster, "next")
     rotation.take_back(cluster)
 
-    told = rotation.trusted_roots_pem(cluster.root_ca)
-    assert told == OLD.certificate_pem
+    reported = rotation.trusted_roots_pem(cluster.root_ca)
+    assert reported == OLD.certificate_pem
     assert rotation.issuer_public_key(cluster.root_ca) == before.issuer_public_key
     assert cluster.join_tokens.worker == "old"
-    assert await all_can_talk(before, by_next.with_roots(told), by_next, certified(cluster, "new"))
+    assert await all_can_talk(before, by_next.with_roots(reported), by_next, certified(cluster, "new"))
 
 
 def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> None:
@@ -137,11 +137,11 @@ def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> 
 
     rotation.begin(cluster, new, pb.JoinTokens(worker="new"))
 
-    wanted = rotation.tls_info(new.certificate_pem)
+    desired = rotation.tls_info(new.certificate_pem)
     assert cluster.root_rotation_in_progress
     assert cluster.desired_root_pem.encode() == new.certificate_pem
     assert cluster.tls_info.trust_root.encode() == OLD.certificate_pem
-    assert cluster.tls_info.cert_issuer_public_key == wanted.cert_issuer_public_key
+    assert cluster.tls_info.cert_issuer_public_key == desired.cert_issuer_public_key
     assert cluster.join_tokens.worker == "old"
 
     rotation.let_sign(cluster)
@@ -149,8 +149,8 @@ def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> 
 
     assert not cluster.root_rotation_in_progress
     assert cluster.desired_root_pem == ""
-    assert cluster.tls_info == wanted
-    assert certified(cluster, "n").tls_info() == wanted
+    assert cluster.tls_info == desired
+    assert certified(cluster, "n").tls_info() == desired
     assert cluster.join_tokens.worker == "new"
     assert not cluster.root_ca.HasField("rotation")
 

@@ -217,11 +217,11 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
 
     async def GetNode(self, request: Any, context: Any) -> Any:
         await self._take("GetNode", request, context)
-        wanted = NODE_IDS[0] if request.reference == "self" else request.reference
+        desired = NODE_IDS[0] if request.reference == "self" else request.reference
         for node in self._daemon.nodes:
-            if wanted in (node.id, node.description.hostname):
+            if desired in (node.id, node.description.hostname):
                 return pb.GetNodeResponse(node=node)
-        await context.abort(grpc.StatusCode.NOT_FOUND, f"node {wanted} not found")
+        await context.abort(grpc.StatusCode.NOT_FOUND, f"node {desired} not found")
         return None
 
     async def UpdateNode(self, request: Any, context: Any) -> Any:

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from swarmlet.api import docker_json as dockerjson
-from swarmlet.api import pb
+from swarmlet.api import docker_json, pb
 from swarmlet.cli.root import cli
 from tests.dockerclient import DOCKER, Recorder, client_version, flags_of, recording
 from tests.unit.cli.docker_flags import CONTAINER, CREATED, HEALTH, NOT_IN_THE_SPEC, OBJECTS, ROLLOUT
@@ -116,7 +115,7 @@ def check_created(client: Client, swarm: FakeDaemon, text: str) -> None:
 
     assert result.exit_code == 0, result.output
     [request] = swarm.asked(pb.CreateServiceRequest)
-    assert alike(dockerjson.to_docker(request.spec)) == alike(client.create(text))
+    assert alike(docker_json.to_docker(request.spec)) == alike(client.create(text))
 
 
 @pytest.mark.parametrize("text", CREATED)
@@ -135,7 +134,7 @@ def test_updated_service_has_the_spec_that_docker_sends(
 ) -> None:
     before = {"ID": SERVICE_ID, "Version": {"Index": 5}, "Spec": client.create(created)}
     client.recorder.services["web"] = before
-    swarm.services[SERVICE_ID] = dockerjson.from_docker(pb.Service, before)
+    swarm.services[SERVICE_ID] = docker_json.from_docker(pb.Service, before)
     words = ["service", "update", "-d", "--no-resolve-image", *known("update", text), "web"]
 
     client.run(*words)
@@ -143,7 +142,7 @@ def test_updated_service_has_the_spec_that_docker_sends(
 
     assert result.exit_code == 0, result.output
     [request] = swarm.asked(pb.UpdateServiceRequest)
-    assert alike(dockerjson.to_docker(request.spec)) == alike(client.recorder.updated[-1])
+    assert alike(docker_json.to_docker(request.spec)) == alike(client.recorder.updated[-1])
 
 
 @pytest.mark.parametrize(

@@ -204,7 +204,7 @@ def test_output_that_finds_no_room_is_told_in_a_line(daemon: FakeDaemon, words: 
     command = [sys.executable, "-m", "swarmlet", *words.split()]
 
     with Path("/dev/full").open("w") as full:
-        said = subprocess.run(
+        output = subprocess.run(
             command,
             env={**os.environ, "SWARMLET_HOST": f"unix://{daemon.socket}"},
             stdout=full,
@@ -213,7 +213,7 @@ def test_output_that_finds_no_room_is_told_in_a_line(daemon: FakeDaemon, words: 
             check=False,
         )
 
-    assert (said.returncode, said.stderr) == (1, "cannot write the output: No space left on device\n")
+    assert (output.returncode, output.stderr) == (1, "cannot write the output: No space left on device\n")
 
 
 def test_characters_that_the_locale_does_not_have_are_escaped(daemon: FakeDaemon) -> None:
@@ -294,7 +294,7 @@ def test_ctrl_c_shows_no_code_of_a_command_whenever_it_comes() -> None:
         ends.append(_interrupted(seconds))
 
     assert (130, "") in ends
-    assert [said for _, said in ends if "swarmlet/cli" in said] == []
+    assert [output for _, output in ends if "swarmlet/cli" in output] == []
 
 
 def _interrupted(seconds: float) -> tuple[int, str]:
@@ -307,8 +307,8 @@ def _interrupted(seconds: float) -> tuple[int, str]:
     ) as running:
         time.sleep(seconds)
         running.send_signal(signal.SIGINT)
-        said, _ = running.communicate(timeout=60)
-    return running.returncode, said
+        output, _ = running.communicate(timeout=60)
+    return running.returncode, output
 
 
 @pytest.mark.parametrize("completed", ["", "swarmlet service rm "])
@@ -335,11 +335,11 @@ def test_ctrl_c_while_a_daemon_is_silent_ends_a_command_in_silence(
             calls = [silent.accept()[0] for _ in range(1 if is_delegated else 2)]
             assert calls[-1].recv(1)
             running.send_signal(signal.SIGINT)
-            said = running.communicate(timeout=60)
+            output = running.communicate(timeout=60)
         for call in calls:
             call.close()
 
-    assert (running.returncode, *said) == (130, "", "")
+    assert (running.returncode, *output) == (130, "", "")
 
 
 def test_registry_credentials_are_sent_only_when_asked(daemon: FakeDaemon, tmp_path: Path) -> None:

@@ -109,15 +109,15 @@ def test_a_delegated_completion_offers_what_the_program_itself_offers(
     daemon: FakeDaemon, shell: str, line: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     words = line.split(" ")
-    asked = environment(
+    requested = environment(
         daemon,
         _SWARMLET_COMPLETE=f"{shell}_complete",
         COMP_WORDS="\n".join(words),
         COMP_CWORD=str(len(words) - 1),
     )
-    own = CliRunner().invoke(cli, [], prog_name="swarmlet", env=asked)
+    own = CliRunner().invoke(cli, [], prog_name="swarmlet", env=requested)
 
-    assert ran([], asked)
+    assert ran([], requested)
 
     assert capfd.readouterr() == (own.stdout, "")
     assert own.stdout.strip()

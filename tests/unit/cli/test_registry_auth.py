@@ -101,8 +101,8 @@ def test_a_helper_is_asked_for_the_registry(configure, tmp_path, monkeypatch, us
     configure(json.dumps({"credHelpers": {HUB: "test"}}))
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     program = tmp_path / "docker-credential-test"
-    answer = json.dumps({"Username": username, "Secret": "s"})
-    program.write_text(f"#!/bin/sh\n[ \"$(cat)\" = {HUB} ] && echo '{answer}'\n")
+    response = json.dumps({"Username": username, "Secret": "s"})
+    program.write_text(f"#!/bin/sh\n[ \"$(cat)\" = {HUB} ] && echo '{response}'\n")
     program.chmod(0o755)
 
     assert sent("app") == {**login, "serveraddress": HUB}

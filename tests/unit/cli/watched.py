@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.cli.output.screen import PlainDisplay
 from swarmlet.cli.wait.convergence import Convergence
 from swarmlet.cli.wait.progress import OneService
-from swarmlet.cli.wait.timeout import Patience
+from swarmlet.cli.wait.timeout import WaitTimeout
 from tests.unit.cli.fakes import SERVICE_ID, seen
 
 
@@ -20,7 +20,7 @@ class Watched:
         *nodes: pb.Node,
         version: int = 0,
         revision: int = 1,
-        patience: Patience | None = None,
+        timeout: WaitTimeout | None = None,
         is_changed: bool = True,
         wall_clock: float = 0,
     ) -> None:
@@ -32,7 +32,7 @@ class Watched:
         self.nodes = {node.id: node for node in nodes}
         self.convergence = Convergence(
             change,
-            patience or Patience(),
+            timeout or WaitTimeout(),
             lambda: self.nodes,
             is_changed=is_changed,
             wall_clock=lambda: wall_clock,
@@ -46,9 +46,9 @@ class Watched:
             self.convergence.take(event)
         if not self.convergence.is_known:
             return False
-        outlook = self.convergence.look(self.now)
-        self._drawing.draw(outlook)
-        return outlook.is_over
+        status = self.convergence.look(self.now)
+        self._drawing.draw(status)
+        return status.is_over
 
     @property
     def text(self) -> str:

@@ -20,7 +20,7 @@ from tests.unit.compose.projects import EXTERNAL, STACKS, VARIABLES, files_of
 
 # Docker's client before 23 reads these in another way, or not at all.
 NEW = ("dnsrr", "everything", "job", "merged")
-UNSAID = ("SecretID", "ConfigID")
+PRESERVED = ("SecretID", "ConfigID")
 """Known only once the object exists."""
 
 
@@ -121,7 +121,7 @@ def without_ids(value: Any) -> Any:
         return [without_ids(item) for item in value]
     if not isinstance(value, dict):
         return value
-    found = {key: without_ids(item) for key, item in value.items() if key not in UNSAID}
+    found = {key: without_ids(item) for key, item in value.items() if key not in PRESERVED}
     if "CredentialSpec" in found:
         found["CredentialSpec"]["Config"] = found["CredentialSpec"]["Config"].removeprefix("id-of-")
     return found

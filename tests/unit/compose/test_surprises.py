@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.compose import envfile, project, service, syntax
-from swarmlet.compose import field_types as kinds
+from swarmlet.compose import envfile, field_types, project, service, syntax
 from tests.unit.compose.projects import a_project
 
 
@@ -23,7 +22,7 @@ def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:
         "F": "plain#6 $7",
         "HERE": "8",
     }
-    quotes, comments, blanks, variables = (text for _, text in envfile.SURPRISES)
+    quotes, comments, blanks, variables = (text for _, text in envfile.WARNINGS)
     assert sorted(found.warnings) == sorted(
         f"/home/me/shop/a.env:{lines}: {text}"
         for lines, text in (
@@ -39,20 +38,20 @@ def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:
 @pytest.mark.parametrize(
     ("line", "surprise"),
     [
-        ("environment: {VERSION: 3.10}", kinds.OTHER_TEXT),
-        ("environment: {PIN: 0123}", kinds.OTHER_TEXT),
-        ("labels: {debug: True}", kinds.OTHER_TEXT),
-        ("environment: {TLS: no}", kinds.TEXT_HERE),
-        ("ports: [22:22]", kinds.TEXT_HERE),
-        ("ports: [0120]", kinds.OTHER_TEXT),
-        ("environment: [A = b]", kinds.BLANK_IN_NAME),
-        ("command: “sleep 9”", kinds.CURLY_QUOTES),
+        ("environment: {VERSION: 3.10}", field_types.OTHER_TEXT),
+        ("environment: {PIN: 0123}", field_types.OTHER_TEXT),
+        ("labels: {debug: True}", field_types.OTHER_TEXT),
+        ("environment: {TLS: no}", field_types.TEXT_HERE),
+        ("ports: [22:22]", field_types.TEXT_HERE),
+        ("ports: [0120]", field_types.OTHER_TEXT),
+        ("environment: [A = b]", field_types.BLANK_IN_NAME),
+        ("command: “sleep 9”", field_types.CURLY_QUOTES),
         ("healthcheck: {test: NONE}", syntax.NONE_AS_COMMAND),
-        ("deploy: {replicas: 010}", kinds.OCTAL),
-        ("secrets: [{source: a, mode: 644}]", kinds.DECIMAL_MODE),
-        ("secrets: [{source: a, mode: 400}]", kinds.DECIMAL_MODE),
-        ("configs: [{source: a, mode: 500}]", kinds.DECIMAL_MODE),
-        ("volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 1777}}]", kinds.DECIMAL_MODE),
+        ("deploy: {replicas: 010}", field_types.OCTAL),
+        ("secrets: [{source: a, mode: 644}]", field_types.DECIMAL_MODE),
+        ("secrets: [{source: a, mode: 400}]", field_types.DECIMAL_MODE),
+        ("configs: [{source: a, mode: 500}]", field_types.DECIMAL_MODE),
+        ("volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 1777}}]", field_types.DECIMAL_MODE),
         ('restart: "no"', service.RESTARTED_ANYWAY),
     ],
 )

@@ -1,4 +1,4 @@
-"""A swarm of fakes for control: agreement that tests steer, and a Control upon a real store."""
+"""A swarm of fakes for control: consensus that tests steer, and a Control upon a real store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def member(node_id: str) -> pb.RaftMember:
     return pb.RaftMember(node_id=node_id, address=f"{node_id}:2377")
 
 
-class FakeAgreement:
+class FakeConsensus:
     """One manager's view of the group, as the test says; a leader from the start."""
 
     def __init__(self, node_id: str = "one", members: Sequence[str] = ()) -> None:
@@ -136,8 +136,8 @@ class FakeAgents:
             raise Unavailable("it is not available")
         if inputs is not None:
             self.inputs.extend([message async for message in inputs])
-        for answer in self.answers[node_id]:
-            yield answer
+        for response in self.answers[node_id]:
+            yield response
         if self.stays_open:
             await asyncio.Event().wait()
 
@@ -150,28 +150,28 @@ class Desk:
     """A Control with everything that it stands on."""
 
     store: Store
-    agreement: FakeAgreement
+    consensus: FakeConsensus
     control: Control
     logs: FakeLogs
     reports: FakeReports
     agents: FakeAgents
 
 
-def make_desk(*objects: StoredObject, agreement: FakeAgreement | None = None) -> Desk:
+def make_desk(*objects: StoredObject, consensus: FakeConsensus | None = None) -> Desk:
     store = make_store(*objects)
-    agreement = agreement or FakeAgreement()
+    consensus = consensus or FakeConsensus()
     # Another sequence than the store's: equal operation ids would mean the same operation.
     logs, reports, agents = FakeLogs(), FakeReports(), FakeAgents()
     control = Control(
         store,
         now=lambda: NOW,
         rng=random.Random("control"),
-        agreement=agreement,
+        consensus=consensus,
         log_source=logs,
         report_source=reports,
         agents=agents,
     )
-    return Desk(store, agreement, control, logs, reports, agents)
+    return Desk(store, consensus, control, logs, reports, agents)
 
 
 def a_spec(name: str = "web", image: str = "nginx:1", **fields: object) -> pb.ServiceSpec:
@@ -183,10 +183,10 @@ def a_spec(name: str = "web", image: str = "nginx:1", **fields: object) -> pb.Se
 
 async def created(desk: Desk, spec: pb.ServiceSpec, operation_id: str = "") -> pb.Service:
     """The stored service, after creating it through the door."""
-    answer = await desk.control.create_service(
+    response = await desk.control.create_service(
         pb.CreateServiceRequest(spec=spec, operation_id=operation_id or an_id("operation"))
     )
-    service = desk.store.view.services.get(answer.service_id)
+    service = desk.store.view.services.get(response.service_id)
     assert service is not None
     return service
 
@@ -214,10 +214,10 @@ async def updated(desk: Desk, service: pb.Service, spec: pb.ServiceSpec, **field
     """The service after an update from the version that is stored now."""
     current = desk.store.view.services.get(service.id)
     assert current is not None
-    answer = await desk.control.update_service(
+    response = await desk.control.update_service(
         pb.UpdateServiceRequest(service_id=service.id, version=current.version.index, spec=spec, **fields)
     )
-    return answer.service
+    return response.service
 
 
 def scaled(service: pb.Service, replicas: int) -> pb.ServiceSpec:

@@ -13,20 +13,20 @@ from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from tests.builders import NOW, make_store
-from tests.unit.control.fakes import FakeAgreement
+from tests.unit.control.fakes import FakeConsensus
 
 MANAGERS = [pb.ManagerAddress(node_id="one", address="10.0.0.1:2377")]
 
 
-class Office:
+class ControlFixture:
     """A certificate authority with everything that it stands on."""
 
     def __init__(self, store: Store, cluster: pb.Cluster) -> None:
         self.store = store
         self.cluster = cluster
-        self.agreement = FakeAgreement()
+        self.consensus = FakeConsensus()
         self.authority = CertificateAuthority(
-            store, now=lambda: NOW, agreement=self.agreement, managers=lambda: MANAGERS
+            store, now=lambda: NOW, consensus=self.consensus, managers=lambda: MANAGERS
         )
 
     def request(self, token: str, **fields: object) -> pb.IssueCertificateRequest:
@@ -43,7 +43,7 @@ class Office:
         return Peer(node_id, pb.NODE_ROLE_WORKER, cluster_id or self.cluster.id)
 
 
-async def an_office() -> Office:
+async def an_office() -> ControlFixture:
     store = make_store()
     cluster = await write_initial_cluster(
         store,
@@ -55,4 +55,4 @@ async def an_office() -> Office:
         rng=random.Random(1),
         options=pb.SwarmInitRequest(cert_expiry_ns=2 * 3600 * 10**9),
     )
-    return Office(store, cluster)
+    return ControlFixture(store, cluster)

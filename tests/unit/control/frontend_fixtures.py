@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.control.forwarding import ForwardingControl
-from tests.unit.control.fakes import Desk, FakeAgreement, a_spec, make_desk
+from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
 
 MEMBERS = ["one", "two", "three"]
 
@@ -33,9 +33,9 @@ class Front:
     def __init__(self, own: Desk) -> None:
         self.own = own
         self.others: dict[str, object] = {}
-        self.agreement = own.agreement
+        self.consensus = own.consensus
         self.door = ForwardingControl(
-            own.control, agreement=own.agreement, connect=self._connect, rng=random.Random("front")
+            own.control, consensus=own.consensus, connect=self._connect, rng=random.Random("front")
         )
 
     def _connect(self, leader: pb.RaftMember) -> object:
@@ -48,12 +48,12 @@ class Front:
 
 
 def a_front(*objects: pb.Service | pb.Node | pb.Task, leader: str | None = "two") -> Front:
-    front = Front(make_desk(*objects, agreement=FakeAgreement("one", MEMBERS)))
-    front.agreement.elect(leader)
+    front = Front(make_desk(*objects, consensus=FakeConsensus("one", MEMBERS)))
+    front.consensus.elect(leader)
     return front
 
 
 def a_leader(front: Front, name: str = "two") -> Desk:
-    desk = make_desk(agreement=FakeAgreement(name, MEMBERS))
+    desk = make_desk(consensus=FakeConsensus(name, MEMBERS))
     front.others[name] = Memory(desk.control)
     return desk

@@ -15,7 +15,7 @@ from swarmlet.ca.identity import new_key_and_csr, subject_of
 from swarmlet.ca.root import role_version_of
 from tests.builders import NOW, LocalProposer, make_store
 from tests.unit.control.fakes import drop
-from tests.unit.control.fixtures import Office, an_office
+from tests.unit.control.fixtures import ControlFixture, an_office
 
 
 def leaf(certificate_pem: bytes) -> x509.Certificate:
@@ -28,13 +28,13 @@ async def test_the_token_decides_the_role(role: pb.NodeRole.ValueType) -> None:
     tokens = office.cluster.join_tokens
     token = tokens.manager if role == pb.NODE_ROLE_MANAGER else tokens.worker
 
-    answer = await office.authority.issue(office.request(token), "10.0.0.2")
+    response = await office.authority.issue(office.request(token), "10.0.0.2")
 
-    assert subject_of(leaf(answer.certificate_pem)) == (answer.node_id, role, "c1")
-    assert answer.role == role
-    assert list(answer.manager_addresses) == ["10.0.0.1:2377"]
-    assert (answer.cluster_id, answer.observed_address) == ("c1", "10.0.0.2")
-    node = office.store.view.nodes.get(answer.node_id)
+    assert subject_of(leaf(response.certificate_pem)) == (response.node_id, role, "c1")
+    assert response.role == role
+    assert list(response.manager_addresses) == ["10.0.0.1:2377"]
+    assert (response.cluster_id, response.observed_address) == ("c1", "10.0.0.2")
+    node = office.store.view.nodes.get(response.node_id)
     assert node is not None
     assert (node.spec.role, node.certified_role, node.status.state) == (role, role, pb.NODE_STATE_UNKNOWN)
     assert (node.description.hostname, node.status.addr) == ("beta", "10.0.0.2")
@@ -54,9 +54,9 @@ async def test_a_version_that_could_not_follow_the_managers_joins_as_a_worker_on
 async def test_the_certificate_lives_as_long_as_the_cluster_says() -> None:
     office = await an_office()
 
-    answer = await office.authority.issue(office.request(office.cluster.join_tokens.worker), "10.0.0.2")
+    response = await office.authority.issue(office.request(office.cluster.join_tokens.worker), "10.0.0.2")
 
-    assert leaf(answer.certificate_pem).not_valid_after_utc == NOW + timedelta(hours=2)
+    assert leaf(response.certificate_pem).not_valid_after_utc == NOW + timedelta(hours=2)
 
 
 async def test_a_joiner_may_name_its_address_and_availability() -> None:
@@ -67,11 +67,11 @@ async def test_a_joiner_may_name_its_address_and_availability() -> None:
         availability=pb.NODE_AVAILABILITY_DRAIN,
     )
 
-    answer = await office.authority.issue(request, "10.0.0.2")
+    response = await office.authority.issue(request, "10.0.0.2")
 
-    node = office.store.view.nodes.get(answer.node_id)
+    node = office.store.view.nodes.get(response.node_id)
     assert node is not None
-    assert answer.observed_address == "192.168.0.9:2377"
+    assert response.observed_address == "192.168.0.9:2377"
     assert node.status.addr == "192.168.0.9"
     assert node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
 
@@ -133,7 +133,7 @@ async def test_a_nonsensical_request_makes_no_node(fields: dict[str, object], te
 
 async def test_a_follower_sends_joiners_to_the_leader() -> None:
     office = await an_office()
-    office.agreement.elect("two")
+    office.consensus.elect("two")
 
     with pytest.raises(NotLeader) as caught:
         await office.authority.issue(office.request("whatever"), "10.0.0.2")
@@ -142,7 +142,7 @@ async def test_a_follower_sends_joiners_to_the_leader() -> None:
 
 
 async def test_before_the_cluster_is_known_nobody_joins() -> None:
-    office = Office(make_store(), pb.Cluster())
+    office = ControlFixture(make_store(), pb.Cluster())
 
     with pytest.raises(Unavailable):
         await office.authority.issue(office.request("whatever"), "10.0.0.2")
@@ -158,10 +158,10 @@ async def test_a_renewed_certificate_bears_the_role_that_the_node_should_have() 
     promoted.spec.role = pb.NODE_ROLE_MANAGER
     await office.store.update(lambda transaction: transaction.update(promoted))
 
-    answer = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
+    response = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
 
-    assert answer.role == pb.NODE_ROLE_MANAGER
-    assert subject_of(leaf(answer.certificate_pem)) == (node_id, pb.NODE_ROLE_MANAGER, "c1")
+    assert response.role == pb.NODE_ROLE_MANAGER
+    assert subject_of(leaf(response.certificate_pem)) == (node_id, pb.NODE_ROLE_MANAGER, "c1")
     node = office.store.view.nodes.get(node_id)
     assert node is not None
     assert node.certified_role == pb.NODE_ROLE_MANAGER
@@ -174,12 +174,12 @@ async def test_a_demoted_manager_is_certified_as_one_until_it_has_no_vote(
     node_id = await office.joined()
 
     monkeypatch.setattr("tests.unit.control.fixtures.MANAGERS", [pb.ManagerAddress(node_id=node_id)])
-    answer = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
-    assert answer.role == subject_of(leaf(answer.certificate_pem))[1] == pb.NODE_ROLE_MANAGER
+    response = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
+    assert response.role == subject_of(leaf(response.certificate_pem))[1] == pb.NODE_ROLE_MANAGER
 
     monkeypatch.undo()
-    answer = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
-    assert answer.role == subject_of(leaf(answer.certificate_pem))[1] == pb.NODE_ROLE_WORKER
+    response = await office.authority.renew(office.peer(node_id), new_key_and_csr()[1])
+    assert response.role == subject_of(leaf(response.certificate_pem))[1] == pb.NODE_ROLE_WORKER
 
 
 async def test_a_certificate_is_newer_than_the_change_that_gave_the_node_its_role() -> None:
@@ -224,7 +224,7 @@ async def test_a_node_of_another_cluster_gets_no_certificate() -> None:
 
 async def test_a_follower_renews_nothing() -> None:
     office = await an_office()
-    office.agreement.elect(None)
+    office.consensus.elect(None)
 
     with pytest.raises(NotLeader):
         await office.authority.renew(office.peer("one"), new_key_and_csr()[1])
@@ -242,7 +242,7 @@ async def test_joins_of_one_key_at_the_same_time_make_one_node() -> None:
     office.store.attach(Slow())
     request = office.request(office.cluster.join_tokens.worker)
 
-    answers = await asyncio.gather(*(office.authority.issue(request, "10.0.0.2") for _ in range(3)))
+    responses = await asyncio.gather(*(office.authority.issue(request, "10.0.0.2") for _ in range(3)))
 
-    assert len({answer.node_id for answer in answers}) == 1
+    assert len({response.node_id for response in responses}) == 1
     assert len(office.store.view.nodes) == 2

@@ -48,8 +48,8 @@ async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, no
     outputs = [output async for output in desk.control.exec(requests(reference, b"in"))]
 
     assert [output.exit_code for output in outputs] == [3]
-    ((asked, call),) = desk.agents.asked
-    assert (asked, call.exec.task_id, list(call.exec.spec.command)) == (node_id, task_id, ["ls"])
+    ((requested, call),) = desk.agents.asked
+    assert (requested, call.exec.task_id, list(call.exec.spec.command)) == (node_id, task_id, ["ls"])
     assert [message.stdin for message in desk.agents.inputs] == [b"in"]
 
 
@@ -97,7 +97,7 @@ async def test_a_command_ends_when_its_manager_does_not_lead_any_more() -> None:
     await anext(outputs)
     waiting = asyncio.ensure_future(anext(outputs))
     await asyncio.sleep(0)
-    desk.agreement.elect("another")
+    desk.consensus.elect("another")
 
     # Not NotLeader, after which it would be begun again.
     with pytest.raises(UnknownOutcome):
@@ -151,11 +151,11 @@ async def test_stats_show_a_node_that_comes_later() -> None:
 async def test_disk_usage_and_pruning_tell_of_every_node() -> None:
     desk = a_desk()
     desk.agents.answers = {"n1": [pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(node_id="n1"))]}
-    usage = [answer async for answer in desk.control.disk_usage(pb.DiskUsageRequest())]
+    usage = [response async for response in desk.control.disk_usage(pb.DiskUsageRequest())]
     desk.agents.answers = {"n2": [pb.AgentAnswer(pruned=pb.NodePruned(node_id="n2", images=["i"]))]}
     options = pb.PruneOptions(all_images=True)
-    pruned = [answer async for answer in desk.control.prune(pb.PruneRequest(options=options))]
+    pruned = [response async for response in desk.control.prune(pb.PruneRequest(options=options))]
 
-    assert {answer.node_id: answer.error for answer in usage} == {"n1": "", "n2": "it is not available"}
-    assert {answer.node_id: list(answer.images) for answer in pruned} == {"n1": [], "n2": ["i"]}
+    assert {response.node_id: response.error for response in usage} == {"n1": "", "n2": "it is not available"}
+    assert {response.node_id: list(response.images) for response in pruned} == {"n1": [], "n2": ["i"]}
     assert desk.agents.asked[-1][1].prune == options

@@ -12,10 +12,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control import forwarding as forward_module
-from swarmlet.control.not_manager import AbsentControl
+from swarmlet.control.not_manager import NotManagerControl
 from swarmlet.control.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
 from tests.builders import a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, FakeAgreement, a_spec, make_desk, serving
+from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk, serving
 from tests.unit.control.frontend_fixtures import MEMBERS, Front, Memory, a_front, a_leader
 
 BOTH = pb.LogOptions(stdout=True, stderr=True)
@@ -28,7 +28,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "APPLIED_SECONDS", 0.2)
 
 
-class Scripted(AbsentControl):
+class Scripted(NotManagerControl):
     """Does before each write what the script says next; then asks the control behind it."""
 
     def __init__(self, behind: Desk, *steps: Callable[[], Awaitable[None]], after: bool = False) -> None:
@@ -43,10 +43,10 @@ class Scripted(AbsentControl):
         step = self._steps.pop(0) if self._steps else None
         if step is not None and not self._after:
             await step()
-        answer = await self._behind.control.create_service(request)
+        response = await self._behind.control.create_service(request)
         if step is not None and self._after:
             await step()
-        return answer
+        return response
 
 
 def failing(error: SwarmletError) -> Callable[[], Awaitable[None]]:
@@ -79,11 +79,11 @@ async def test_a_follower_has_the_leader_write_and_waits_until_it_can_read_it() 
     front = a_front()
     leader = a_leader(front)
 
-    answer = await front.create()
+    response = await front.create()
 
     assert names(leader) == ["web"]
     assert names(front.own) == []
-    assert front.agreement.applied_waits == [answer.index]
+    assert front.consensus.applied_waits == [response.index]
 
 
 async def test_every_write_is_forwarded() -> None:
@@ -92,7 +92,7 @@ async def test_every_write_is_forwarded() -> None:
         a_service("web", id="w"),
         a_node("beta", id="n", state=pb.NODE_STATE_DOWN),
         pb.Cluster(id="c", spec=pb.ClusterSpec(name="default")),
-        agreement=FakeAgreement("two", MEMBERS),
+        consensus=FakeConsensus("two", MEMBERS),
     )
     front.others["two"] = Memory(leader.control)
 
@@ -136,7 +136,7 @@ async def test_without_a_leader_a_write_waits_for_one() -> None:
     writing = asyncio.create_task(front.create())
     await asyncio.sleep(0)
 
-    front.agreement.elect("two")
+    front.consensus.elect("two")
     await writing
 
     assert names(leader) == ["web"]
@@ -147,7 +147,7 @@ async def test_a_manager_that_becomes_leader_itself_does_the_write() -> None:
     writing = asyncio.create_task(front.create())
     await asyncio.sleep(0)
 
-    front.agreement.elect("one")
+    front.consensus.elect("one")
     await writing
 
     assert names(front.own) == ["web"]
@@ -186,12 +186,12 @@ async def test_a_write_of_which_only_the_answer_was_lost_is_done_once() -> None:
     leader = a_leader(front)
     front.others["two"] = Memory(Scripted(leader, failing(UnknownOutcome("answer lost")), after=True))
 
-    answer = await front.create()
+    response = await front.create()
 
     assert names(leader) == ["web"]
-    service = leader.store.view.services.get(answer.service_id)
+    service = leader.store.view.services.get(response.service_id)
     assert service is not None
-    assert service.version.index == answer.index
+    assert service.version.index == response.index
 
 
 async def test_a_leader_that_hangs_is_left_when_another_one_is_elected() -> None:
@@ -201,8 +201,8 @@ async def test_a_leader_that_hangs_is_left_when_another_one_is_elected() -> None
     writing = asyncio.create_task(front.create())
     await asyncio.sleep(0.01)
 
-    front.agreement.elect(None)
-    front.agreement.elect("three")
+    front.consensus.elect(None)
+    front.consensus.elect("three")
     await writing
 
     assert names(successor) == ["web"]
@@ -229,7 +229,7 @@ async def test_an_unknown_outcome_is_not_called_undone(monkeypatch: pytest.Monke
     leader = a_leader(front)
 
     async def lose_the_leader() -> None:
-        front.agreement.elect(None)
+        front.consensus.elect(None)
         raise UnknownOutcome("lost")
 
     front.others["two"] = Memory(Scripted(leader, lose_the_leader))
@@ -276,7 +276,7 @@ async def test_a_write_that_is_done_is_answered_even_where_it_is_not_visible_yet
     async def never(index: int) -> None:
         await asyncio.Event().wait()
 
-    front.agreement.wait_applied = never  # type: ignore[method-assign]
+    front.consensus.wait_applied = never  # type: ignore[method-assign]
 
     assert (await front.create()).service_id
 
@@ -287,7 +287,7 @@ async def test_a_write_that_is_done_is_answered_even_where_it_is_not_visible_yet
 async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done_once() -> None:
     front = a_front()
     successor = a_leader(front, "three")
-    dying = make_desk(agreement=FakeAgreement("two", MEMBERS))
+    dying = make_desk(consensus=FakeConsensus("two", MEMBERS))
     is_asked = asyncio.Event()
 
     async def be_asked_and_hang() -> None:
@@ -303,17 +303,17 @@ async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done
             await is_asked.wait()
 
             await serving.stop(two)
-            front.agreement.elect("three")
-            answer = await writing
+            front.consensus.elect("three")
+            response = await writing
 
     assert script.operations == ["once"]
     assert names(successor) == ["web"]
-    assert answer.index == successor.store.applied_index
+    assert response.index == successor.store.applied_index
 
 
 async def test_an_answer_lost_on_the_wire_does_not_make_a_second_service() -> None:
     front = a_front()
-    leader = make_desk(agreement=FakeAgreement("two", MEMBERS))
+    leader = make_desk(consensus=FakeConsensus("two", MEMBERS))
     script = Scripted(leader, failing(UnknownOutcome("lost")), after=True)
     async with serving(script) as two, grpc.aio.insecure_channel(two) as channel:
         front.others["two"] = control_pb2_grpc.ControlStub(channel)
@@ -350,7 +350,7 @@ async def test_the_leader_collects_logs_itself() -> None:
 
 async def test_a_follower_passes_the_leaders_logs_on() -> None:
     front = a_front()
-    leader = make_desk(a_service("web"), agreement=FakeAgreement("two", MEMBERS))
+    leader = make_desk(a_service("web"), consensus=FakeConsensus("two", MEMBERS))
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
         front.others["two"] = control_pb2_grpc.ControlStub(channel)
 
@@ -362,7 +362,7 @@ async def test_logs_wait_for_a_leader() -> None:
     reading = asyncio.create_task(lines(front))
     await asyncio.sleep(0)
 
-    front.agreement.elect("one")
+    front.consensus.elect("one")
 
     assert await reading == [b"first", b"second"]
 
@@ -379,7 +379,7 @@ async def test_logs_without_a_leader_say_so(monkeypatch: pytest.MonkeyPatch) -> 
 async def test_logs_that_have_begun_are_not_begun_again() -> None:
     front = a_front()
 
-    class Breaking(AbsentControl):
+    class Breaking(NotManagerControl):
         async def service_logs(
             self, request: pb.ServiceLogsRequest
         ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
@@ -403,7 +403,7 @@ async def test_logs_of_something_unknown_are_refused_at_once() -> None:
 async def test_a_follower_passes_a_command_on_and_what_is_said_to_it() -> None:
     front = a_front()
     web = a_service("web")
-    leader = make_desk(web, a_node(id="n"), a_task(web, node_id="n"), agreement=FakeAgreement("two", MEMBERS))
+    leader = make_desk(web, a_node(id="n"), a_task(web, node_id="n"), consensus=FakeConsensus("two", MEMBERS))
     leader.agents.answers["n"] = [pb.AgentAnswer(exec=pb.ExecOutput(exit_code=3))]
 
     async def requests() -> AsyncIterator[pb.ExecRequest]:
@@ -413,7 +413,7 @@ async def test_a_follower_passes_a_command_on_and_what_is_said_to_it() -> None:
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
         front.others["two"] = control_pb2_grpc.ControlStub(channel)
         outputs = [output async for output in front.door.exec(requests())]
-        leader.agreement.elect("three")
+        leader.consensus.elect("three")
         with pytest.raises(Unavailable, match="the swarm's leader has just changed"):
             await anext(front.door.exec(requests()))
 

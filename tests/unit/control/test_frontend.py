@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control import frontend as doors
+from swarmlet.control import frontend
 from swarmlet.control.interface import ControlInterface
 
 
@@ -34,7 +34,7 @@ class Leaders(ControlInterface):
 
 @pytest.fixture
 def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doors, "_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(frontend, "_PAUSE_SECONDS", 0)
 
 
 @pytest.mark.usefixtures("without_pauses")
@@ -43,12 +43,12 @@ async def test_logs_of_a_quiet_service_are_followed_to_the_next_leader(
 ) -> None:
     control = Leaders((300, "first"), (20, ""), (20, ""), (300, ""), (1, "last"))
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: control.now)
-    asked = pb.ServiceLogsRequest(reference="web", options=pb.LogOptions(follow=True, stdout=True))
+    request = pb.ServiceLogsRequest(reference="web", options=pb.LogOptions(follow=True, stdout=True))
     seen: list[bytes] = []
 
     with pytest.raises(Unavailable):
-        async for response in doors.followed_logs(lambda: control, asked):
+        async for response in frontend.followed_logs(lambda: control, request):
             seen += [line.data for line in response.lines]
 
     assert seen == [b"first", b"last"]
-    assert control.now == pytest.approx(641 + doors.LEADERLESS_SECONDS_MAX, abs=10)
+    assert control.now == pytest.approx(641 + frontend.LEADERLESS_TIMEOUT_SECONDS, abs=10)

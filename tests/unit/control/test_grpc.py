@@ -27,7 +27,7 @@ from swarmlet.api.errors import (
 from swarmlet.api.v1 import control_pb2, control_pb2_grpc
 from swarmlet.control.grpc import INTERNAL_ERROR, ConnectionLost, call, converse, stream
 from swarmlet.control.interface import OPERATIONS, A, ControlInterface, Handling, Operation, Q
-from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, AbsentControl
+from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import a_spec, make_desk, serving
 
@@ -117,7 +117,7 @@ async def test_streams_reach_control() -> None:
     assert [line.data for r in logs for line in r.lines] == [b"first", b"second"]
 
 
-class Endless(AbsentControl):
+class Endless(NotManagerControl):
     """A watch that notices when it is left."""
 
     def __init__(self) -> None:
@@ -206,7 +206,7 @@ async def test_nobody_listening_is_unavailable_and_certainly_not_done() -> None:
     assert not isinstance(caught.value, ConnectionLost)
 
 
-class Hanging(AbsentControl):
+class Hanging(NotManagerControl):
     """Begins a call and never answers."""
 
     def __init__(self) -> None:
@@ -224,11 +224,11 @@ async def test_a_connection_that_breaks_during_a_call_leaves_it_open_whether_it_
 
     async with serving(control) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
-        asked = asyncio.create_task(call(stub.GetCluster, pb.GetClusterRequest()))
+        requested = asyncio.create_task(call(stub.GetCluster, pb.GetClusterRequest()))
         await control.begun.wait()
         await serving.stop(address)
         with pytest.raises(ConnectionLost):
-            await asked
+            await requested
 
 
 async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
@@ -250,7 +250,7 @@ async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
 async def test_who_is_no_manager_says_why_to_everything(
     reason: str, error: type[SwarmletError], words: str
 ) -> None:
-    absent = AbsentControl(reason)
+    absent = NotManagerControl(reason)
 
     for operation in OPERATIONS:
         with pytest.raises(error) as caught:

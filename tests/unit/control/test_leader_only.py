@@ -40,7 +40,7 @@ async def test_no_node_is_asked_before_it_is_sure_who_leads(
     async def barrier() -> None:
         raise NotLeader("two:2377")
 
-    desk.agreement.barrier = barrier  # type: ignore[method-assign]
+    desk.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotLeader):
         await anext(ask(desk))

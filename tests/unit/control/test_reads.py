@@ -17,8 +17,8 @@ from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA
 from swarmlet.control import forwarding as forward_module
 from swarmlet.control.interface import OPERATIONS, CallOptions, Handling, Operation
-from swarmlet.control.not_manager import AbsentControl
-from swarmlet.control.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN, MajorityLost, MajorityLostMeanwhile
+from swarmlet.control.not_manager import NotManagerControl
+from swarmlet.control.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN, QuorumLost, QuorumLostMeanwhile
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import serving
 from tests.unit.control.frontend_fixtures import Front, Memory, a_front, a_leader
@@ -32,30 +32,30 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "PAUSE_SECONDS", 0.02)
 
 
-class Told(AbsentControl):
+class Told(NotManagerControl):
     """A leader that answers how new a read must be as the script says, the last answer for ever."""
 
-    def __init__(self, *answers: int | SwarmletError | Callable[[], Awaitable[int]]) -> None:
+    def __init__(self, *responses: int | SwarmletError | Callable[[], Awaitable[int]]) -> None:
         super().__init__("")
-        self._answers = list(answers)
+        self._answers = list(responses)
         self.asked = asyncio.Event()
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         self.asked.set()
-        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
-        if isinstance(answer, SwarmletError):
-            raise answer
-        return pb.ReadIndexResponse(index=answer if isinstance(answer, int) else await answer())
+        response = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
+        if isinstance(response, SwarmletError):
+            raise response
+        return pb.ReadIndexResponse(index=response if isinstance(response, int) else await response())
 
 
 class Applying:
-    """Stands in for an agreement's `wait_applied`: applies when the test says so."""
+    """Stands in for an consensus's `wait_applied`: applies when the test says so."""
 
     def __init__(self, front: Front) -> None:
         self.waits: list[int] = []
         self.is_waited = asyncio.Event()
         self.may_go_on = asyncio.Event()
-        front.agreement.wait_applied = self.wait_applied  # type: ignore[method-assign]
+        front.consensus.wait_applied = self.wait_applied  # type: ignore[method-assign]
 
     async def wait_applied(self, index: int) -> None:
         self.waits.append(index)
@@ -63,10 +63,10 @@ class Applying:
         await self.may_go_on.wait()
 
 
-def on_two(front: Front, *answers: int | SwarmletError | Callable[[], Awaitable[int]]) -> Told:
-    told = Told(*answers)
-    front.others["two"] = Memory(told)
-    return told
+def on_two(front: Front, *responses: int | SwarmletError | Callable[[], Awaitable[int]]) -> Told:
+    reported = Told(*responses)
+    front.others["two"] = Memory(reported)
+    return reported
 
 
 async def hang() -> int:
@@ -74,8 +74,8 @@ async def hang() -> int:
 
 
 async def ids(front: Front, options: CallOptions | None = None) -> list[str]:
-    door = front.door if options is None else front.door.with_options(options)
-    return [s.id for s in (await door.list_services(pb.ListServicesRequest())).services]
+    listener = front.door if options is None else front.door.with_options(options)
+    return [s.id for s in (await listener.list_services(pb.ListServicesRequest())).services]
 
 
 async def read_all(front: Front) -> None:
@@ -105,7 +105,7 @@ async def test_the_leader_makes_sure_that_it_leads_before_every_read() -> None:
 
     await read_all(front)
 
-    assert front.agreement.barriers == 8
+    assert front.consensus.barriers == 8
 
 
 async def test_a_follower_reads_its_own_state_once_that_is_as_new_as_the_leader_says() -> None:
@@ -114,8 +114,8 @@ async def test_a_follower_reads_its_own_state_once_that_is_as_new_as_the_leader_
 
     await read_all(front)
 
-    assert front.agreement.applied_waits == [7] * 8
-    assert front.agreement.barriers == 0
+    assert front.consensus.applied_waits == [7] * 8
+    assert front.consensus.barriers == 0
 
 
 async def test_a_followers_read_waits_for_what_it_has_not_applied_yet() -> None:
@@ -154,7 +154,7 @@ async def test_the_leader_answers_with_what_it_has_applied_when_it_is_sure_to_le
     index = (await front.door.read_index(pb.ReadIndexRequest())).index
 
     assert index == leader.store.applied_index
-    assert leader.agreement.barriers == 1
+    assert leader.consensus.barriers == 1
 
 
 # ---- when the leader changes
@@ -168,21 +168,21 @@ async def test_a_read_is_tried_again_until_a_leader_is_sure(error: SwarmletError
     on_two(front, error, error, 9)
 
     assert await ids(front) == ["w"]
-    assert front.agreement.applied_waits == [9]
+    assert front.consensus.applied_waits == [9]
 
 
 async def test_a_leader_lost_in_the_middle_of_a_read_is_left_for_the_next() -> None:
     front = full("two")
-    told = on_two(front, hang)
+    reported = on_two(front, hang)
     front.others["three"] = Memory(Told(12))
     reading = asyncio.create_task(ids(front))
-    await told.asked.wait()
+    await reported.asked.wait()
 
-    front.agreement.elect(None)
-    front.agreement.elect("three")
+    front.consensus.elect(None)
+    front.consensus.elect("three")
 
     assert await reading == ["w"]
-    assert front.agreement.applied_waits == [12]
+    assert front.consensus.applied_waits == [12]
 
 
 async def test_a_leader_that_is_cut_off_answers_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,10 +190,10 @@ async def test_a_leader_that_is_cut_off_answers_nothing(monkeypatch: pytest.Monk
     front = full("one")
 
     async def cannot_be_sure() -> None:
-        front.agreement.elect(None)
+        front.consensus.elect(None)
         raise Unavailable("a majority of the managers does not answer")
 
-    front.agreement.barrier = cannot_be_sure  # type: ignore[method-assign]
+    front.consensus.barrier = cannot_be_sure  # type: ignore[method-assign]
 
     with pytest.raises(Unavailable) as caught:
         await ids(front)
@@ -218,7 +218,7 @@ async def test_a_stale_read_asks_nobody() -> None:
     front = full(None)
 
     assert await ids(front, STALE) == ["w"]
-    assert (front.agreement.barriers, front.agreement.applied_waits) == (0, [])
+    assert (front.consensus.barriers, front.consensus.applied_waits) == (0, [])
 
 
 async def test_a_stale_watch_begins_at_once() -> None:
@@ -234,7 +234,7 @@ async def test_a_stale_list_shows_managers_as_this_one_reaches_them() -> None:
     front = a_front(
         a_node("alpha", id="one"), a_node("beta", id="two"), a_node("gamma", id="three"), leader=None
     )
-    front.agreement.lost = {"two": 3.0}
+    front.consensus.lost = {"two": 3.0}
 
     nodes = (await front.door.with_options(STALE).list_nodes(pb.ListNodesRequest())).nodes
 
@@ -251,7 +251,7 @@ async def test_a_stale_list_shows_managers_as_this_one_reaches_them() -> None:
 
 def without_majority(seconds: float) -> Front:
     front = a_front(a_node("alpha", id="one"), a_node("beta", id="two"), leader=None)
-    front.agreement.lost = {"two": seconds, "three": seconds + 1}
+    front.consensus.lost = {"two": seconds, "three": seconds + 1}
     return front
 
 
@@ -265,9 +265,9 @@ LOST_TEXT = (
 async def test_a_majority_long_gone_is_said_at_once_with_who_and_since_when_and_what_to_do() -> None:
     front = without_majority(35)
 
-    with pytest.raises(MajorityLost) as read:
+    with pytest.raises(QuorumLost) as read:
         await ids(front)
-    with pytest.raises(MajorityLost) as written:
+    with pytest.raises(QuorumLost) as written:
         await front.create()
 
     assert read.value.message == LOST_TEXT
@@ -277,10 +277,10 @@ async def test_a_majority_long_gone_is_said_at_once_with_who_and_since_when_and_
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
 async def test_every_method_says_that_a_majority_is_gone(operation: Operation[Any, Any]) -> None:
     request = one_request() if operation.handling is Handling.CONVERSE else operation.request()
-    answer = operation.of(without_majority(35).door)(request)
+    response = operation.of(without_majority(35).door)(request)
 
-    with pytest.raises(MajorityLost) as caught:
-        await (anext(answer) if isinstance(answer, AsyncGenerator) else answer)
+    with pytest.raises(QuorumLost) as caught:
+        await (anext(response) if isinstance(response, AsyncGenerator) else response)
 
     assert caught.value.message == LOST_TEXT
 
@@ -295,8 +295,8 @@ async def test_a_majority_just_gone_is_waited_for() -> None:
     await asyncio.sleep(0.05)
 
     assert not reading.done()
-    front.agreement.lost = {}
-    front.agreement.elect("one")
+    front.consensus.lost = {}
+    front.consensus.elect("one")
 
     assert await reading == []
 
@@ -304,13 +304,13 @@ async def test_a_majority_just_gone_is_waited_for() -> None:
 async def test_a_majority_just_gone_is_waited_for_no_longer_than_the_caller_waits() -> None:
     front = without_majority(2)
 
-    with pytest.raises(MajorityLost, match="2 of 3 managers are unreachable"):
+    with pytest.raises(QuorumLost, match="2 of 3 managers are unreachable"):
         await ids(front, CallOptions(timeout_seconds=0.05))
 
 
 async def test_a_manager_that_knows_no_managers_yet_waits_for_a_leader_and_says_that_there_is_none() -> None:
     front = a_front(leader=None)
-    front.agreement.members = []
+    front.consensus.members = []
 
     with pytest.raises(Unavailable, match="does not have a leader"):
         await ids(front, CallOptions(timeout_seconds=0.05))
@@ -318,16 +318,16 @@ async def test_a_manager_that_knows_no_managers_yet_waits_for_a_leader_and_says_
 
 async def test_a_write_whose_outcome_is_unknown_says_that_first() -> None:
     front = without_majority(35)
-    front.agreement.elect("two")
+    front.consensus.elect("two")
 
-    class Losing(AbsentControl):
+    class Losing(NotManagerControl):
         async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
-            front.agreement.elect(None)
+            front.consensus.elect(None)
             raise UnknownOutcome("lost")
 
     front.others["two"] = Memory(Losing(""))
 
-    with pytest.raises(MajorityLostMeanwhile) as caught:
+    with pytest.raises(QuorumLostMeanwhile) as caught:
         await front.create()
 
     assert caught.value.message == f"{OUTCOME_UNKNOWN} {LOST_TEXT}"
@@ -335,12 +335,12 @@ async def test_a_write_whose_outcome_is_unknown_says_that_first() -> None:
 
 async def test_one_missing_manager_of_three_is_no_disaster() -> None:
     front = a_front(leader=None)
-    front.agreement.lost = {"three": 200}
+    front.consensus.lost = {"three": 200}
 
     with pytest.raises(Unavailable) as caught:
         await ids(front, CallOptions(timeout_seconds=0.05))
 
-    assert not isinstance(caught.value, MajorityLost)
+    assert not isinstance(caught.value, QuorumLost)
     assert (
         "1 of 3 managers is unreachable (three at three:2377 for 3 min); the others" in caught.value.message
     )
@@ -349,8 +349,8 @@ async def test_one_missing_manager_of_three_is_no_disaster() -> None:
 
 async def test_managers_that_wait_for_lost_entries_do_not_promise_a_leader() -> None:
     front = a_front(leader=None)
-    front.agreement.lost = {"three": 200}
-    front.agreement.leaderless_seconds, front.agreement.missing_entries = 200, 7
+    front.consensus.lost = {"three": 200}
+    front.consensus.leaderless_seconds, front.consensus.missing_entries = 200, 7
 
     with pytest.raises(Unavailable) as caught:
         await ids(front, CallOptions(timeout_seconds=0.05))
@@ -368,11 +368,11 @@ async def test_the_wire_carries_stale_and_marks_a_lost_majority() -> None:
     async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
 
-        answer = await stub.ListNodes(pb.ListNodesRequest(), metadata=((STALE_METADATA, "1"),))
+        response = await stub.ListNodes(pb.ListNodesRequest(), metadata=((STALE_METADATA, "1"),))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.ListNodes(pb.ListNodesRequest(), timeout=5)
 
-    assert len(answer.nodes) == 2
+    assert len(response.nodes) == 2
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert caught.value.details() == LOST_TEXT
     trailers: Any = caught.value.trailing_metadata() or ()

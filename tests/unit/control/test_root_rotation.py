@@ -58,18 +58,18 @@ async def test_a_forced_rotation_leads_to_a_fresh_root_and_leaves_the_tokens_alo
     desk = await a_swarm()
     before = stored(desk)
 
-    answer = await update(desk, force_rotate=1)
+    response = await update(desk, force_rotate=1)
 
-    assert answer.root_rotation_in_progress
-    assert answer.desired_root_pem not in ("", before.tls_info.trust_root)
-    assert answer.tls_info.trust_root == before.tls_info.trust_root
-    assert answer.join_tokens == before.join_tokens
-    assert not answer.HasField("root_ca")
+    assert response.root_rotation_in_progress
+    assert response.desired_root_pem not in ("", before.tls_info.trust_root)
+    assert response.tls_info.trust_root == before.tls_info.trust_root
+    assert response.join_tokens == before.join_tokens
+    assert not response.HasField("root_ca")
     rotation = stored(desk).root_ca.rotation
-    assert rotation.certificate_pem.decode() == answer.desired_root_pem
+    assert rotation.certificate_pem.decode() == response.desired_root_pem
     assert not rotation.signs
     assert parse(rotation.join_tokens.worker).digest == RootCA(rotation.certificate_pem, b"").digest()
-    assert rotation.private_key_pem not in answer.SerializeToString()
+    assert rotation.private_key_pem not in response.SerializeToString()
 
 
 async def test_an_update_of_something_else_neither_begins_nor_disturbs_a_rotation() -> None:
@@ -88,13 +88,13 @@ async def test_an_update_of_something_else_neither_begins_nor_disturbs_a_rotatio
 async def test_the_users_root_is_rotated_to_and_its_key_kept_out_of_the_spec() -> None:
     desk = await a_swarm()
 
-    answer = await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
+    response = await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
 
-    assert answer.desired_root_pem == OWN
+    assert response.desired_root_pem == OWN
     assert not stored(desk).spec.ca_config.signing_ca_cert
     assert not stored(desk).spec.ca_config.signing_ca_key
     again = await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
-    assert again.version.index == answer.version.index
+    assert again.version.index == response.version.index
 
 
 async def test_a_second_rotation_starts_over_from_the_root_that_is_trusted() -> None:
@@ -117,14 +117,14 @@ async def test_asking_for_the_present_root_takes_a_rotation_back() -> None:
     await update(desk, force_rotate=1)
     present = stored(desk).root_ca
 
-    answer = await update(
+    response = await update(
         desk,
         signing_ca_cert=present.certificate_pem.decode(),
         signing_ca_key=present.private_key_pem.decode(),
     )
 
-    assert not answer.root_rotation_in_progress
-    assert answer.desired_root_pem == ""
+    assert not response.root_rotation_in_progress
+    assert response.desired_root_pem == ""
     assert not stored(desk).root_ca.HasField("rotation")
 
 
@@ -172,16 +172,16 @@ async def test_old_snapshots_cannot_be_asked_for() -> None:
 async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_who_signs() -> None:
     desk = await a_swarm()
     await update(desk, force_rotate=1)
-    authority = CertificateAuthority(desk.store, now=lambda: NOW, agreement=desk.agreement, managers=list)
+    authority = CertificateAuthority(desk.store, now=lambda: NOW, consensus=desk.consensus, managers=list)
 
     async def issuers() -> list[int]:
         request = pb.IssueCertificateRequest(
             token=stored(desk).join_tokens.worker, csr_pem=new_key_and_csr()[1]
         )
-        answer = await authority.issue(request, "10.0.0.2")
-        assert len(split_certificates(answer.trusted_roots_pem)) == 2
-        leaf, *others = split_certificates(answer.certificate_pem)
-        roots = split_certificates(answer.trusted_roots_pem)
+        response = await authority.issue(request, "10.0.0.2")
+        assert len(split_certificates(response.trusted_roots_pem)) == 2
+        leaf, *others = split_certificates(response.certificate_pem)
+        roots = split_certificates(response.trusted_roots_pem)
         assert others[-1] in roots
         leaf.verify_directly_issued_by(others[-1])
         return [roots.index(others[-1]), len(others)]

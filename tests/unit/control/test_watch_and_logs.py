@@ -264,7 +264,7 @@ async def test_logs_without_a_stream_are_refused() -> None:
 
 async def test_logs_are_the_leaders() -> None:
     desk = make_desk(a_service("web"))
-    desk.agreement.elect("another")
+    desk.consensus.elect("another")
 
     with pytest.raises(NotLeader):
         await lines(desk, "web")

@@ -31,7 +31,7 @@ async def test_what_agreement_says_is_passed_on_without_asking_again(error: Swar
     with pytest.raises(type(error)):
         await desk.control._commit("once", lambda t: t.create(pb.Config(id="c")))
 
-    assert (proposer.proposals, desk.agreement.barriers) == (1, 0)
+    assert (proposer.proposals, desk.consensus.barriers) == (1, 0)
 
 
 async def test_a_refusal_stands_when_the_state_was_the_newest() -> None:
@@ -40,7 +40,7 @@ async def test_a_refusal_stands_when_the_state_was_the_newest() -> None:
     with pytest.raises(NotFound, match="not there"):
         await desk.control._commit("once", refuse)
 
-    assert desk.agreement.barriers == 1
+    assert desk.consensus.barriers == 1
 
 
 @pytest.mark.parametrize("change", [refuse, lambda t: None], ids=["refused", "changes nothing"])
@@ -50,7 +50,7 @@ async def test_a_manager_that_no_longer_leads_decides_nothing(change: Callable[[
     async def barrier() -> None:
         raise NotLeader("two:2377")
 
-    desk.agreement.barrier = barrier  # type: ignore[method-assign]
+    desk.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotLeader):
         await desk.control._commit("once", change)
@@ -76,7 +76,7 @@ async def test_what_changed_nothing_is_asked_again_of_the_newest_state() -> None
         if transaction.get(pb.Config, "others") is not None:
             refuse(transaction)
 
-    desk.agreement.barrier = barrier  # type: ignore[method-assign]
+    desk.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotFound):
         await desk.control._commit("once", refuse_beside_others)
@@ -87,4 +87,4 @@ async def test_a_change_needs_no_barrier() -> None:
 
     await desk.control._commit("once", lambda t: t.create(pb.Config(id="c")))
 
-    assert desk.agreement.barriers == 0
+    assert desk.consensus.barriers == 0

@@ -17,7 +17,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from swarmlet.api import pb
 from swarmlet.dashboard.application import make_application
 from swarmlet.dashboard.assets import Assets
-from swarmlet.dashboard.auth import Doorkeeper
+from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.request_context import PARTS
 from swarmlet.store.tables import StoredObject
 from tests.unit.control.fakes import Desk, make_desk
@@ -30,7 +30,7 @@ class Manager(FakeNode):
     """Of the group that the desk agrees with. Its id is its name."""
 
     def info(self) -> pb.SwarmInfoResponse:
-        found, leader = super().info(), self.desk.agreement.leader
+        found, leader = super().info(), self.desk.consensus.leader
         found.node_id = self.hostname
         found.leader_id = "" if leader is None else leader.node_id
         return found
@@ -39,7 +39,7 @@ class Manager(FakeNode):
 @dataclass
 class Pages:
     node: FakeNode
-    doorkeeper: Doorkeeper
+    authenticator: Authenticator
     application: web.Application
     client: TestClient[Any, Any]
 
@@ -57,7 +57,9 @@ class Pages:
         return str(self.client.make_url("/")).rstrip("/")
 
     async def log_in(self, **access: Any) -> None:
-        status, _ = await self.post("/api/login", {"secret": self.doorkeeper.link(pb.AccessToken(**access))})
+        status, _ = await self.post(
+            "/api/login", {"secret": self.authenticator.link(pb.AccessToken(**access))}
+        )
         assert status == 200
 
     async def get(self, path: str, **headers: str) -> tuple[int, Any]:
@@ -144,7 +146,7 @@ async def the_pages(
 ) -> AsyncIterator[Pages]:
     """Nobody is logged in yet. Managers of one swarm are given one desk."""
     node = Manager(desk or make_desk(*objects), hostname)
-    doorkeeper = Doorkeeper(node, lambda: b"a key of all managers")
-    application = make_application(node, doorkeeper, ASSETS, names)
+    authenticator = Authenticator(node, lambda: b"a key of all managers")
+    application = make_application(node, authenticator, ASSETS, names)
     async with TestClient(TestServer(application, host=host, port=port)) as client:
-        yield Pages(node, doorkeeper, application, client)
+        yield Pages(node, authenticator, application, client)

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control import frontend as doors
+from swarmlet.control import frontend
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_network, a_node, a_service, a_task
 from tests.unit.dashboard.pages import Pages, the_pages
@@ -51,13 +51,13 @@ async def test_a_service_is_scaled_updated_restarted_and_rolled_back() -> None:
 async def test_only_operators_have_a_registry_asked_and_with_the_services_credentials(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[tuple[str, bytes]] = []
+    requested: list[tuple[str, bytes]] = []
 
     def pin(image: str, auth: bytes) -> PinnedImage:
-        asked.append((image, auth))
+        requested.append((image, auth))
         return PinnedImage(image)
 
-    monkeypatch.setattr(doors, "pin", pin)
+    monkeypatch.setattr(frontend, "pin", pin)
     service = a_service("web")
     container = service.spec.task_template.container_spec
     container.image, container.pull_auth = "example.com/web:1", b"secret"
@@ -65,13 +65,13 @@ async def test_only_operators_have_a_registry_asked_and_with_the_services_creden
         pages.node.runtime = "docker"
         await pages.log_in(name="joe")
         assert (await pages.act("service update", id="web", image="example.com/web:2"))[0] == 403
-        assert asked == []
+        assert requested == []
 
         await pages.log_in(**OPERATOR)
         for image in ("example.com/web:2", "elsewhere.example/web:3"):
             assert (await pages.act("service update", id="web", image=image))[0] == 200
 
-    assert asked == [("example.com/web:2", b"secret"), ("elsewhere.example/web:3", b"")]
+    assert requested == [("example.com/web:2", b"secret"), ("elsewhere.example/web:3", b"")]
 
 
 async def test_a_node_is_drained() -> None:
@@ -121,7 +121,7 @@ async def test_the_networks_of_a_removed_stack_go_once_its_tasks_have_ended() ->
 async def test_bad_input_is_refused_in_words() -> None:
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(**OPERATOR)
-        for body, said in (
+        for body, output in (
             ({"do": "service scale", "id": "web", "replicas": -1}, "replicas: expected a whole number"),
             ({"do": "service scale", "id": "web", "replicas": True}, "replicas: expected a whole number"),
             ({"do": "service scale", "id": ["web"], "replicas": 1}, "id: expected a text"),
@@ -129,9 +129,9 @@ async def test_bad_input_is_refused_in_words() -> None:
             ({"do": "format disk"}, "unknown action 'format disk'"),
             ([], "expected a JSON object"),
         ):
-            status, answer = await pages.post("/api/act", body)
+            status, response = await pages.post("/api/act", body)
             assert status == 400, body
-            assert said in answer["error"]
+            assert output in response["error"]
 
 
 async def test_what_is_done_is_written_down_with_who_did_it_and_without_values() -> None:

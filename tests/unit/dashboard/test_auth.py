@@ -12,7 +12,7 @@ from aiohttp import WSServerHandshakeError
 
 from swarmlet.api import pb
 from swarmlet.dashboard import shell
-from swarmlet.dashboard.auth import Doorkeeper
+from swarmlet.dashboard.auth import Authenticator
 from tests.builders import NOW, a_cluster, a_config, a_service
 from tests.unit.dashboard.pages import the_pages
 
@@ -21,11 +21,11 @@ OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 
 async def test_a_link_lets_in_once_and_its_cookie_is_out_of_reach_of_scripts_and_other_sites() -> None:
     async with the_pages(a_cluster()) as pages:
-        secret = pages.doorkeeper.link(pb.AccessToken(name="ann"))
+        secret = pages.authenticator.link(pb.AccessToken(name="ann"))
         body = {"secret": secret}
-        async with pages.client.post("/api/login", json=body, headers={"Origin": pages.origin}) as answer:
-            assert answer.status == 200
-            (cookie,) = answer.cookies.values()
+        async with pages.client.post("/api/login", json=body, headers={"Origin": pages.origin}) as response:
+            assert response.status == 200
+            (cookie,) = response.cookies.values()
             assert cookie["httponly"] and cookie["samesite"] == "Strict"
         assert (await pages.get("/api/who"))[1] == {
             "name": "ann",
@@ -88,12 +88,12 @@ async def test_pages_of_other_sites_change_nothing_and_see_nothing(origin: str) 
 async def test_every_answer_forbids_what_is_not_its_own() -> None:
     async with the_pages() as pages:
         for path in ("/", "/services/web", "/api/who", "/api/nothing", "/static/nothing"):
-            async with pages.client.get(path) as answer:
-                policy = answer.headers["Content-Security-Policy"]
+            async with pages.client.get(path) as response:
+                policy = response.headers["Content-Security-Policy"]
                 assert "default-src 'none'" in policy and "unsafe" not in policy, path
-                assert answer.headers["X-Content-Type-Options"] == "nosniff"
-        async with pages.client.get("/shell/x") as answer:
-            assert "script-src 'self';" in answer.headers["Content-Security-Policy"]
+                assert response.headers["X-Content-Type-Options"] == "nosniff"
+        async with pages.client.get("/shell/x") as response:
+            assert "script-src 'self';" in response.headers["Content-Security-Policy"]
 
 
 async def test_a_viewer_sees_no_values_and_changes_nothing() -> None:
@@ -157,7 +157,7 @@ async def test_a_token_works_until_it_is_removed_or_expires() -> None:
         assert (await pages.post("/api/login", {"secret": secret}))[0] == 200
         assert (await pages.get("/api/who"))[1]["name"] == "ann"
         # Another manager knows the same cookie, so that a page can go on there.
-        elsewhere = await Doorkeeper(pages.node).who(secret)
+        elsewhere = await Authenticator(pages.node).who(secret)
         assert elsewhere is not None and elsewhere.name == "ann"
 
         await control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))
@@ -169,14 +169,14 @@ async def test_a_token_works_until_it_is_removed_or_expires() -> None:
 
 async def test_scripts_may_be_kept_for_good_and_documents_may_not() -> None:
     async with the_pages() as pages:
-        async with pages.client.get("/") as answer:
-            text = await answer.text()
-            assert answer.headers["Cache-Control"] == "no-store"
+        async with pages.client.get("/") as response:
+            text = await response.text()
+            assert response.headers["Cache-Control"] == "no-store"
         script = text.partition('<script type="module" src="')[2].partition('"')[0]
-        async with pages.client.get(script) as answer:
-            assert answer.status == 200
-            assert "immutable" in answer.headers["Cache-Control"]
-            assert answer.headers["Content-Type"].startswith("text/javascript")
+        async with pages.client.get(script) as response:
+            assert response.status == 200
+            assert "immutable" in response.headers["Cache-Control"]
+            assert response.headers["Content-Type"].startswith("text/javascript")
 
 
 async def test_a_tokens_cookie_works_on_every_manager_for_scripts_and_with_its_key_for_pages() -> None:

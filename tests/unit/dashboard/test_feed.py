@@ -9,9 +9,8 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.dashboard import feed
-from swarmlet.dashboard import websocket as tab
-from swarmlet.dashboard.view_model import Picture
+from swarmlet.dashboard import feed, websocket
+from swarmlet.dashboard.view_model import ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
 from tests.unit.control.fakes import scaled, updated, with_image
@@ -109,42 +108,42 @@ def test_all_lost_nodes_together_have_the_tasks_counted_once() -> None:
     nodes = [a_node(f"node{number}", state=pb.NODE_STATE_DOWN) for number in range(20)]
     service = a_service("web", replicas=40)
     tasks = [a_task(service, slot, node_id=nodes[slot % 20].id) for slot in range(40)]
-    picture = Picture()
-    picture.apply(pb.WatchEvent(object=wrap(each)) for each in (*nodes, service, *tasks))
-    rows = picture._rows["task"] = Counted(picture._rows["task"])
+    view_model = ViewModel()
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (*nodes, service, *tasks))
+    rows = view_model._rows["task"] = Counted(view_model._rows["task"])
 
-    assert picture.changes(NOW.timestamp()).count('"facts":{"tasks":2}') == 20
+    assert view_model.changes(NOW.timestamp()).count('"facts":{"tasks":2}') == 20
 
     assert rows.reads == 1
 
 
 async def test_of_more_log_lines_than_a_tab_takes_it_gets_the_newest_and_how_many_are_missing() -> None:
-    async def said():
+    async def output():
         for batch in range(4):
             lines = [pb.LogLine(data=f"{batch}.{number}".encode()) for number in range(2_500)]
             yield pb.ServiceLogsResponse(lines=lines)
 
     found, missing = [], 0
-    async for message in tab._newest_lines(said()):
+    async for message in websocket._newest_lines(output()):
         found += [line[3] for line in message["lines"]]
         missing += message["missing"]
         await asyncio.sleep(0)
 
-    assert len(found) == tab.LINES_WAITING_MAX
-    assert missing == 10_000 - tab.LINES_WAITING_MAX
+    assert len(found) == websocket.LINES_WAITING_MAX
+    assert missing == 10_000 - websocket.LINES_WAITING_MAX
     assert found[-1] == "3.2499"
 
 
 async def test_the_last_warning_reaches_a_tab_that_was_busy_as_the_log_ended() -> None:
     busy = asyncio.Event()
 
-    async def said():
+    async def output():
         yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"a line")])
         await busy.wait()
         yield pb.ServiceLogsResponse(warnings=["a node is down"])
 
     warnings = []
-    async for message in tab._newest_lines(said()):
+    async for message in websocket._newest_lines(output()):
         busy.set()
         # Until the log has been read to its end.
         for _ in range(10):
@@ -155,7 +154,7 @@ async def test_the_last_warning_reaches_a_tab_that_was_busy_as_the_log_ended() -
 
 
 async def test_a_page_may_ask_for_the_logs_of_many_failing_services_at_once() -> None:
-    services = [a_service(f"web{number}") for number in range(3 * tab.LOGS_AT_ONCE)]
+    services = [a_service(f"web{number}") for number in range(3 * websocket.LOGS_AT_ONCE)]
     async with the_pages(*services) as pages:
         await pages.log_in()
         async with pages.tab() as open_tab:

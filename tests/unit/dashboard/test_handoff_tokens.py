@@ -10,18 +10,18 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unauthenticated
-from swarmlet.dashboard import handoff_tokens as passes
-from swarmlet.dashboard.auth import SESSION_SECONDS, Doorkeeper
+from swarmlet.dashboard import handoff_tokens
+from swarmlet.dashboard.auth import SESSION_SECONDS, Authenticator
 from tests.builders import a_cluster, a_node
-from tests.unit.control.fakes import Desk, FakeAgreement, make_desk
+from tests.unit.control.fakes import Desk, FakeConsensus, make_desk
 from tests.unit.dashboard.pages import Manager, the_pages
 
 KEY = b"a key of all managers"
 VIEWER = pb.AccessToken(name="joe")
 
 
-def doorkeepers(desk: Desk) -> tuple[Doorkeeper, Doorkeeper]:
-    one, two = (Doorkeeper(Manager(desk, name), lambda: KEY) for name in ("one", "two"))
+def doorkeepers(desk: Desk) -> tuple[Authenticator, Authenticator]:
+    one, two = (Authenticator(Manager(desk, name), lambda: KEY) for name in ("one", "two"))
     return one, two
 
 
@@ -32,7 +32,7 @@ async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_th
     there = await two.enter(await one.pass_on(cookie))
 
     assert await two.who(there) == VIEWER
-    found = passes.read(await two.pass_on(there), KEY)
+    found = handoff_tokens.read(await two.pass_on(there), KEY)
     assert found is not None
     assert found.session_ends == pytest.approx(time.time() + SESSION_SECONDS, abs=5)
 
@@ -49,19 +49,19 @@ async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> Non
             await keeper.enter(used)
     assert await one.pass_on(cookie) == ""
 
-    monkeypatch.setattr(time, "time", lambda now=time.time: now() + passes.PASS_SECONDS + 1)
+    monkeypatch.setattr(time, "time", lambda now=time.time: now() + handoff_tokens.PASS_SECONDS + 1)
     with pytest.raises(Unauthenticated):
         await two.enter(second)
 
 
 async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
     one, two = doorkeepers(make_desk(a_cluster()))
-    found = passes.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
+    found = handoff_tokens.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
     assert found is not None
     operator = replace(found, role=pb.ACCESS_ROLE_OPERATOR)
-    real = passes.write(operator, KEY)
+    real = handoff_tokens.write(operator, KEY)
     for forged in (
-        passes.write(operator, b"another key"),
+        handoff_tokens.write(operator, b"another key"),
         real[:-4] + "AAAA",
         "A" * 100,
         "é" * 100,
@@ -70,10 +70,10 @@ async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
         with pytest.raises(Unauthenticated):
             await two.enter(forged)
 
-    keyless = Doorkeeper(Manager(make_desk(a_cluster())), bytes)
+    keyless = Authenticator(Manager(make_desk(a_cluster())), bytes)
     assert await keyless.pass_on(await keyless.enter(keyless.link(VIEWER))) == ""
     with pytest.raises(Unauthenticated):
-        await keyless.enter(passes.write(operator, b""))
+        await keyless.enter(handoff_tokens.write(operator, b""))
 
 
 async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> None:
@@ -94,21 +94,21 @@ async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> Non
 
 
 async def test_pages_may_ask_the_other_managers_and_nobody_else() -> None:
-    agreement = FakeAgreement("one", ["one", "two", "three"])
-    for member, address in zip(agreement.members, ("127.0.0.2", "127.0.0.3", "192.0.2.7"), strict=True):
+    consensus = FakeConsensus("one", ["one", "two", "three"])
+    for member, address in zip(consensus.members, ("127.0.0.2", "127.0.0.3", "192.0.2.7"), strict=True):
         member.address = f"{address}:2377"
     nodes = [a_node(name, id=name, role=pb.NODE_ROLE_MANAGER) for name in ("one", "two", "three")]
     async with the_pages(
-        desk=make_desk(a_cluster(), *nodes, agreement=agreement), names=("one.test",)
+        desk=make_desk(a_cluster(), *nodes, consensus=consensus), names=("one.test",)
     ) as pages:
         port = pages.client.port
-        async with pages.client.get("/") as answer:
+        async with pages.client.get("/") as response:
             # Without TLS nothing but loopback is served.
-            policy = answer.headers["Content-Security-Policy"]
+            policy = response.headers["Content-Security-Policy"]
             assert f"connect-src 'self' http://127.0.0.3:{port};" in policy
 
         await pages.log_in()
         _, who = await pages.get("/api/who")
         assert who["others"] == [{"name": "two", "url": f"http://127.0.0.3:{port}"}]
-        async with pages.client.get("/api/here", headers={"Origin": "http://127.0.0.3"}) as answer:
-            assert (answer.status, await answer.read()) == (204, b"")
+        async with pages.client.get("/api/here", headers={"Origin": "http://127.0.0.3"}) as response:
+            assert (response.status, await response.read()) == (204, b"")

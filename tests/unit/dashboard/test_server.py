@@ -40,16 +40,16 @@ async def test_nothing_listens_until_somebody_asks_and_then_on_loopback(port: in
 
     assert first.url.startswith(f"http://127.0.0.1:{port}/login#")
     assert first.url != second.url
-    async with aiohttp.ClientSession() as session, session.get(first.url) as answer:
-        assert answer.status == 200
+    async with aiohttp.ClientSession() as session, session.get(first.url) as response:
+        assert response.status == 200
     await dashboard.stop()
 
 
 async def test_another_port_is_found_where_that_one_is_taken_but_not_where_it_was_chosen(port: int) -> None:
     with socket.create_server(("127.0.0.1", port)):
         dashboard = Dashboard(FakeNode(make_desk()))
-        answer = await dashboard.open(pb.OpenDashboardRequest())
-        assert f":{port}/" not in answer.url
+        response = await dashboard.open(pb.OpenDashboardRequest())
+        assert f":{port}/" not in response.url
         await dashboard.stop()
 
         with pytest.raises(FailedPrecondition, match="Address already in use; choose another address with"):
@@ -59,9 +59,9 @@ async def test_another_port_is_found_where_that_one_is_taken_but_not_where_it_wa
 async def test_two_daemons_that_are_asked_at_once_have_a_port_each(port: int) -> None:
     dashboards = [Dashboard(FakeNode(make_desk())) for _ in range(2)]
 
-    answers = await asyncio.gather(*(each.open(pb.OpenDashboardRequest()) for each in dashboards))
+    responses = await asyncio.gather(*(each.open(pb.OpenDashboardRequest()) for each in dashboards))
 
-    assert len({answer.url.partition("/login")[0] for answer in answers}) == 2
+    assert len({response.url.partition("/login")[0] for response in responses}) == 2
     for each in dashboards:
         await each.stop()
 
@@ -76,7 +76,7 @@ async def test_it_is_served_with_a_certificate_that_the_swarm_vouches_for(port: 
         is_always_certified=True,
     )
     await dashboard.start()
-    answer = await dashboard.open(pb.OpenDashboardRequest())
+    response = await dashboard.open(pb.OpenDashboardRequest())
     trusted = ssl.create_default_context(cadata=root.certificate_pem.decode())
 
     async with aiohttp.ClientSession() as session:
@@ -84,10 +84,10 @@ async def test_it_is_served_with_a_certificate_that_the_swarm_vouches_for(port: 
             async with session.get(f"https://{host}:{port}/", ssl=trusted) as page:
                 assert page.status == 200
 
-    assert answer.url.startswith("https://")
+    assert response.url.startswith("https://")
     shown = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))
     assert (
-        answer.fingerprint.replace(":", "").lower()
+        response.fingerprint.replace(":", "").lower()
         == hashlib.sha256(ssl.PEM_cert_to_DER_cert(shown)).hexdigest()
     )
     await dashboard.stop()
@@ -129,14 +129,14 @@ async def test_a_renewed_certificate_without_its_key_does_not_end_the_service(po
     monkeypatch.setattr(server, "_RENEW_SECONDS", 0.01)
     root, has_tried = RootCA.create(datetime.now(UTC)), asyncio.Event()
     (chain, key), (renewed, _) = [root.sign_pages(["localhost"], datetime.now(UTC)) for _ in range(2)]
-    asked = 0
+    requested = 0
 
     async def current() -> Certificate:
-        nonlocal asked
-        asked += 1
-        if asked > 2:
+        nonlocal requested
+        requested += 1
+        if requested > 2:
             has_tried.set()
-        return Certificate(chain if asked == 1 else renewed, key)
+        return Certificate(chain if requested == 1 else renewed, key)
 
     dashboard = Dashboard(
         FakeNode(make_desk()), address=f"127.0.0.1:{port}", certificate=current, is_always_certified=True

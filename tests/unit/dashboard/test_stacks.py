@@ -90,9 +90,9 @@ async def test_a_port_passes_from_one_service_to_another() -> None:
         services = yaml.safe_load(base)
         services["services"]["api"]["ports"] = services["services"]["web"].pop("ports")
 
-        answer = await pages.act("stack deploy", id="shop", base=base, file=json.dumps(services))
+        response = await pages.act("stack deploy", id="shop", base=base, file=json.dumps(services))
 
-        assert answer == (200, {"warnings": []})
+        assert response == (200, {"warnings": []})
         assert [*specs(pages)["shop_api"].endpoint_spec.ports] == [port]
 
 
@@ -161,7 +161,7 @@ async def test_a_stack_is_deployed_to_the_end_although_its_page_is_closed() -> N
 
 
 async def test_what_depends_on_a_service_that_was_scaled_is_deployed(monkeypatch) -> None:
-    monkeypatch.setattr(dependencies, "WAIT_SECONDS_MAX", 10)
+    monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 10)
     db = in_stack(a_service("shop_db", replicas=2))
     db.spec_version.index = 2
     # Scaling replaces no task: the first is still of the version before.
@@ -172,9 +172,9 @@ async def test_what_depends_on_a_service_that_was_scaled_is_deployed(monkeypatch
         base = (await pages.get("/api/stack/shop"))[1]["file"]
         web = "\n  web: {image: 'web:1', depends_on: {db: {condition: service_healthy}}}\n"
 
-        answer = await pages.act("stack deploy", id="shop", base=base, file=base.rstrip() + web)
+        response = await pages.act("stack deploy", id="shop", base=base, file=base.rstrip() + web)
 
-        assert answer == (200, {"warnings": []})
+        assert response == (200, {"warnings": []})
         assert "shop_web" in specs(pages)
 
 
@@ -186,13 +186,13 @@ async def test_what_depends_on_a_service_whose_last_update_was_rolled_back_is_de
         base = (await pages.get("/api/stack/shop"))[1]["file"]
         web = "\n  web: {image: 'web:1', depends_on: {db: {condition: service_healthy}}}\n"
 
-        answer = await pages.act("stack deploy", id="shop", base=base, file=base.rstrip() + web)
+        response = await pages.act("stack deploy", id="shop", base=base, file=base.rstrip() + web)
 
-        assert answer == (200, {"warnings": []})
+        assert response == (200, {"warnings": []})
 
 
 async def test_what_depends_on_a_service_that_does_not_come_up_is_not_deployed(monkeypatch) -> None:
-    monkeypatch.setattr(dependencies, "WAIT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
     async with the_pages(in_stack(a_service("shop_db"))) as pages:
         await pages.log_in(**OPERATOR)
         base = (await pages.get("/api/stack/shop"))[1]["file"]
@@ -208,7 +208,7 @@ async def test_what_depends_on_a_service_that_does_not_come_up_is_not_deployed(m
 
 
 async def test_what_depends_on_a_global_service_waits_until_it_runs_on_every_node(monkeypatch) -> None:
-    monkeypatch.setattr(dependencies, "WAIT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
     agent = in_stack(a_service("shop_agent", mode=pb.ServiceMode(**{"global": pb.GlobalMode()})))
     paused = a_node("three", availability=pb.NODE_AVAILABILITY_PAUSE)
     nodes = [a_node("one", id="one"), a_node("two", id="two"), paused]
@@ -221,7 +221,7 @@ async def test_what_depends_on_a_global_service_waits_until_it_runs_on_every_nod
         status, _ = await pages.act("stack deploy", **body)
         assert status >= 400
 
-        monkeypatch.setattr(dependencies, "WAIT_SECONDS_MAX", 60)
+        monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 60)
         await pages.desk.store.update(lambda tx: tx.create(a_task(agent, 0, node_id="two")))
         assert await pages.act("stack deploy", **body) == (200, {"warnings": []})
 
@@ -257,9 +257,9 @@ async def test_a_refused_edit_removes_and_creates_nothing(settings, error) -> No
         }
         body = {"id": "shop", "base": base, "file": json.dumps(edited)}
 
-        answers = [await pages.post("/api/plan", body), await pages.act("stack deploy", **body)]
+        responses = [await pages.post("/api/plan", body), await pages.act("stack deploy", **body)]
 
-        assert [(status, error in answer["error"]) for status, answer in answers] == [(400, True)] * 2
+        assert [(status, error in response["error"]) for status, response in responses] == [(400, True)] * 2
         assert sorted(specs(pages)) == ["other", "shop_db"]
         assert not [*pages.desk.store.view.networks]
 

@@ -3,7 +3,7 @@
 import json
 
 from swarmlet.api import pb
-from swarmlet.dashboard.view_model import NO_STANDING, Picture
+from swarmlet.dashboard.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
 
@@ -20,10 +20,10 @@ def titles(*more, holders="ab", left_on=""):
     )
     task = a_task(service, node_id="b", state=pb.TASK_STATE_RUNNING)
     task.left_volumes_on = left_on
-    picture = Picture({**NO_STANDING, "leader": "a"})
-    picture.apply(pb.WatchEvent(object=wrap(value)) for value in (*nodes, service, task, *more))
-    picture.changes(NOW.timestamp())
-    return [problem["title"] for problem in json.loads(f"{{{picture.snapshot()}}}")["problems"]]
+    view_model = ViewModel({**NO_STANDING, "leader": "a"})
+    view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (*nodes, service, task, *more))
+    view_model.changes(NOW.timestamp())
+    return [problem["title"] for problem in json.loads(f"{{{view_model.snapshot()}}}")["problems"]]
 
 
 def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():

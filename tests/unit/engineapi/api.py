@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api import pb
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.not_manager import WORKER, AbsentControl
+from swarmlet.control.not_manager import WORKER, NotManagerControl
 from swarmlet.engineapi.application import make_application
 from swarmlet.store.tables import StoredObject
 from tests.unit.control.fakes import Desk, make_desk
@@ -66,7 +66,7 @@ class FakeNode:
         )
 
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
-        return self.desk.control if self.is_manager else AbsentControl(WORKER)
+        return self.desk.control if self.is_manager else NotManagerControl(WORKER)
 
 
 @dataclass
@@ -78,7 +78,9 @@ class Api:
     def desk(self) -> Desk:
         return self.node.desk
 
-    async def ask(self, method: str, path: str, body: object = None, **options: Any) -> tuple[int, Any]:
+    async def send_request(
+        self, method: str, path: str, body: object = None, **options: Any
+    ) -> tuple[int, Any]:
         """The status, and what the answer's JSON says; None without any."""
         if body is not None:
             options["data"] = json.dumps(body)
@@ -87,12 +89,12 @@ class Api:
             return response.status, await _read(response)
 
     async def get(self, path: str, **parameters: str) -> Any:
-        status, found = await self.ask("GET", path, params=parameters)
+        status, found = await self.send_request("GET", path, params=parameters)
         assert status == 200, found
         return found
 
     async def post(self, path: str, body: object, **parameters: str) -> Any:
-        status, found = await self.ask("POST", path, body, params=parameters)
+        status, found = await self.send_request("POST", path, body, params=parameters)
         assert status in (200, 201), found
         return found
 

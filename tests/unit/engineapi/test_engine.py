@@ -44,13 +44,13 @@ async def api(engine: MockEngine) -> AsyncIterator[Api]:
 
 
 async def test_requests_reach_the_engine_in_a_version_that_it_speaks(engine: MockEngine, api: Api) -> None:
-    for asked, passed in (
+    for requested, passed in (
         ("/v1.52/containers/json?all=1&filters=%7B%7D", "/v1.41/containers/json?all=1&filters=%7B%7D"),
         ("/v1.24/containers/json?a", "/v1.24/containers/json?a"),
         ("/containers/json?b", "/containers/json?b"),
     ):
-        async with api.client.get(asked) as answer:
-            assert (answer.status, await answer.json(content_type=None)) == (200, [])
+        async with api.client.get(requested) as response:
+            assert (response.status, await response.json(content_type=None)) == (200, [])
         assert f"GET {passed}" in engine.asked
 
 
@@ -58,25 +58,25 @@ async def test_large_bodies_pass_both_ways_without_a_limit(engine: MockEngine, a
     image = bytes(range(256)) * 40_000
     engine.answers["POST /images/load"] = lambda request: request.say(201, request.body)
 
-    async with api.client.post("/images/load", data=image) as answer:
-        assert answer.status == 201
-        assert await answer.read() == image
+    async with api.client.post("/images/load", data=image) as response:
+        assert response.status == 201
+        assert await response.read() == image
 
 
 async def test_refusals_are_the_engines(engine: MockEngine, api: Api) -> None:
     engine.answers["DELETE /containers/box"] = lambda request: request.refuse(409, "it runs")
 
-    async with api.client.delete("/v1.41/containers/box") as answer:
-        assert (answer.status, json.loads(await answer.read())) == (409, {"message": "it runs"})
+    async with api.client.delete("/v1.41/containers/box") as response:
+        assert (response.status, json.loads(await response.read())) == (409, {"message": "it runs"})
 
 
 async def test_half_an_answer_is_not_taken_for_a_whole_one(engine: MockEngine, api: Api) -> None:
     engine.answers["GET /images/get"] = lambda request: request.stream(b"half", is_whole=False)
 
-    answer = await api.client.get("/images/get")
+    response = await api.client.get("/images/get")
 
     with pytest.raises(Exception, match=r"(?i)payload|connection"):
-        await answer.read()
+        await response.read()
 
 
 async def test_a_client_that_goes_away_takes_its_request_along(
@@ -189,7 +189,7 @@ async def test_the_swarms_part_goes_on_without_an_answer_of_the_engine(tmp_path:
         assert [service["Spec"]["Name"] for service in await api.get("/services")] == ["web"]
         assert [network["Name"] for network in await api.get("/networks")] == ["front"]
         assert "Cannot connect to the Docker daemon" in (await api.get("/info"))["Warnings"][0]
-        status, found = await api.ask("GET", "/containers/json")
+        status, found = await api.send_request("GET", "/containers/json")
 
         assert status == 503
         assert found["message"].startswith(f"Cannot connect to the Docker daemon at {url}.")
@@ -198,7 +198,7 @@ async def test_the_swarms_part_goes_on_without_an_answer_of_the_engine(tmp_path:
 async def test_clients_wait_for_an_engine_that_hangs_together_and_not_one_after_the_other(
     engine: MockEngine, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(docker_connection, "ASK_SECONDS_MAX", 2)
+    monkeypatch.setattr(docker_connection, "REQUEST_TIMEOUT_SECONDS", 2)
     engine.answers["GET /version"] = Request.hang
 
     found = await asyncio.gather(*(api.get("/info") for _ in range(4)))
@@ -209,11 +209,13 @@ async def test_clients_wait_for_an_engine_that_hangs_together_and_not_one_after_
 
 async def test_networks_of_the_swarm_and_of_the_engine_are_one_list(engine: MockEngine) -> None:
     front = a_network("front")
-    twin = twin_of(front.id, "front")
-    inhabited = twin | {"Containers": {"c1": {"Name": "box"}}}
-    engine.answers["GET /networks"] = lambda r: r.say(200, [twin] if "label" in r.path else [LOCAL, twin])
+    local_network = twin_of(front.id, "front")
+    inhabited = local_network | {"Containers": {"c1": {"Name": "box"}}}
+    engine.answers["GET /networks"] = lambda r: r.say(
+        200, [local_network] if "label" in r.path else [LOCAL, local_network]
+    )
     engine.answers["GET /networks/mine"] = lambda request: request.say(200, LOCAL)
-    for name in ("front", str(twin["Id"])):
+    for name in ("front", str(local_network["Id"])):
         engine.answers[f"GET /networks/{name}"] = lambda request: request.say(200, inhabited)
     async with an_api(front, runtime="docker", engine_url=engine.url) as api:
         found = await api.get("/networks")
@@ -236,29 +238,31 @@ async def test_networks_of_the_swarm_and_of_the_engine_are_one_list(engine: Mock
 
 async def test_a_worker_finds_the_swarms_networks_by_the_ids_that_it_shows(engine: MockEngine) -> None:
     front = a_network("front")
-    twin = twin_of(front.id, "front")
-    engine.answers["GET /networks"] = lambda request: request.say(200, [twin])
-    engine.answers[f"GET /networks/{twin['Id']}"] = lambda request: request.say(200, twin)
-    engine.answers[f"POST /networks/{twin['Id']}/connect"] = lambda request: request.say(200, b"")
+    local_network = twin_of(front.id, "front")
+    engine.answers["GET /networks"] = lambda request: request.say(200, [local_network])
+    engine.answers[f"GET /networks/{local_network['Id']}"] = lambda request: request.say(200, local_network)
+    engine.answers[f"POST /networks/{local_network['Id']}/connect"] = lambda request: request.say(200, b"")
     async with an_api(is_manager=False, runtime="docker", engine_url=engine.url) as worker:
         for reference in (front.id, front.id[:12]):
             shown = await worker.get(f"/networks/{reference}")
-            connected = await worker.ask("POST", f"/networks/{reference}/connect", {"Container": "box"})
+            connected = await worker.send_request(
+                "POST", f"/networks/{reference}/connect", {"Container": "box"}
+            )
 
             assert (shown["Id"], shown["Name"], shown["Scope"]) == (front.id, "front", "swarm")
             assert connected == (200, None)
-        status, _ = await worker.ask("GET", "/networks/other")
+        status, _ = await worker.send_request("GET", "/networks/other")
         assert status == 503
 
 
 @pytest.mark.parametrize("key", ["Id", "Driver", "Scope"])
 async def test_a_worker_filters_the_swarms_networks_by_what_it_shows(engine: MockEngine, key: str) -> None:
     front = a_network("front")
-    twin = twin_of(front.id, "front")
+    local_network = twin_of(front.id, "front")
 
     def filtered(request: Request) -> None:
-        wanted = json.loads(parse_qs(urlsplit(request.path).query).get("filters", ["{}"])[0])
-        found = [n for n in (LOCAL, twin) if all(n[k.capitalize()] in v for k, v in wanted.items())]
+        desired = json.loads(parse_qs(urlsplit(request.path).query).get("filters", ["{}"])[0])
+        found = [n for n in (LOCAL, local_network) if all(n[k.capitalize()] in v for k, v in desired.items())]
         request.say(200, found)
 
     engine.answers["GET /networks"] = filtered
@@ -272,18 +276,20 @@ async def test_a_worker_filters_the_swarms_networks_by_what_it_shows(engine: Moc
 async def test_a_network_goes_with_its_last_container(engine: MockEngine) -> None:
     front, node = a_network("front", attachable=True), a_node("one", id="one")
     node.description.guests.add(endpoint_id="e1", network_id=front.id, name="box")
-    twin = twin_of(front.id, "front")
+    local_network = twin_of(front.id, "front")
     containers = {"c1": {"Name": "box", "EndpointID": "e1"}}
-    engine.answers["GET /networks"] = lambda request: request.say(200, [twin])
-    for name in ("front", str(twin["Id"])):
-        engine.answers[f"GET /networks/{name}"] = lambda r: r.say(200, twin | {"Containers": containers})
+    engine.answers["GET /networks"] = lambda request: request.say(200, [local_network])
+    for name in ("front", str(local_network["Id"])):
+        engine.answers[f"GET /networks/{name}"] = lambda r: r.say(
+            200, local_network | {"Containers": containers}
+        )
     async with an_api(front, node, runtime="docker", engine_url=engine.url) as api:
-        status, refused = await api.ask("DELETE", "/networks/front")
+        status, refused = await api.send_request("DELETE", "/networks/front")
         assert status == 400
         assert refused["message"].startswith("network front is in use by container box")
         containers.clear()
 
-        removing = asyncio.ensure_future(api.ask("DELETE", "/networks/front"))
+        removing = asyncio.ensure_future(api.send_request("DELETE", "/networks/front"))
         await asyncio.wait([removing], timeout=0.3)
         # Only now the managers hear of it.
         await api.desk.store.update(forget_guests)
@@ -307,8 +313,8 @@ async def test_a_name_is_that_of_one_network(engine: MockEngine) -> None:
     engine.answers["GET /networks/mine"] = lambda request: request.say(200, LOCAL)
     async with an_api(a_network("front"), runtime="docker", engine_url=engine.url) as api:
         for body in ({"Name": "front"}, {"Name": "mine", "Driver": "overlay"}):
-            status, said = await api.ask("POST", "/networks/create", body)
-            assert (status, said["message"]) == (409, f"network with name {body['Name']} already exists")
+            status, output = await api.send_request("POST", "/networks/create", body)
+            assert (status, output["message"]) == (409, f"network with name {body['Name']} already exists")
         await api.post("/v1.44/networks/create", {"Name": "new"})
         await api.post("/v1.43/networks/create", {"Name": "new"})
         await api.post("/v1.44/networks/create", {"Name": ""})
@@ -373,16 +379,20 @@ async def test_a_prune_says_why_the_engine_cannot_count_its_volumes(engine: Mock
     words = "a disk usage operation is already running"
     engine.answers["GET /system/df"] = lambda request: request.refuse(500, words)
 
-    assert await api.ask("POST", "/v1.44/volumes/prune") == (500, {"message": words})
+    assert await api.send_request("POST", "/v1.44/volumes/prune") == (500, {"message": words})
 
 
 async def test_containers_are_on_the_swarms_networks_and_not_on_their_twins(
     engine: MockEngine, api: Api
 ) -> None:
     front = a_network("front")
-    twin = twin_of(front.id, "front")
-    box = {"Id": "c1", "Labels": {}, "NetworkSettings": {"Networks": {"front": {"NetworkID": twin["Id"]}}}}
-    engine.answers["GET /networks"] = lambda request: request.say(200, [twin])
+    local_network = twin_of(front.id, "front")
+    box = {
+        "Id": "c1",
+        "Labels": {},
+        "NetworkSettings": {"Networks": {"front": {"NetworkID": local_network["Id"]}}},
+    }
+    engine.answers["GET /networks"] = lambda request: request.say(200, [local_network])
     engine.answers["GET /containers/json"] = lambda request: request.say(200, [box])
     engine.answers["GET /containers/c1/json"] = lambda request: request.say(200, box)
 
@@ -391,7 +401,7 @@ async def test_containers_are_on_the_swarms_networks_and_not_on_their_twins(
 
     for shown in (*listed, inspected):
         assert shown["NetworkSettings"]["Networks"]["front"]["NetworkID"] == front.id
-    assert any("/containers/json" in each and twin["Id"] in each for each in engine.asked)
+    assert any("/containers/json" in each and local_network["Id"] in each for each in engine.asked)
 
 
 async def test_a_container_is_told_why_it_may_not_join_a_network_of_the_swarm(engine: MockEngine) -> None:
@@ -399,7 +409,7 @@ async def test_a_container_is_told_why_it_may_not_join_a_network_of_the_swarm(en
     engine.answers["POST /containers/create"] = lambda request: request.say(201, {"Id": "c1"})
     async with an_api(front, runtime="docker", engine_url=engine.url) as api:
         for reference in ("front", front.id):
-            refused = await api.ask(
+            refused = await api.send_request(
                 "POST", "/containers/create", {"Image": "i", "HostConfig": {"NetworkMode": reference}}
             )
 
@@ -457,33 +467,33 @@ async def test_events_go_on_when_the_engine_is_back(
     engine: MockEngine, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "RETRY_SECONDS", 0.01)
-    asked: list[str] = []
+    requested: list[str] = []
 
     def tell(request: Request) -> None:
         query = parse_qs(urlsplit(request.path).query)
-        asked.append(query.get("since", [""])[0])
-        event = {"Type": "container", "Action": f"start {len(asked)}", "timeNano": 7_000_000_000}
+        requested.append(query.get("since", [""])[0])
+        event = {"Type": "container", "Action": f"start {len(requested)}", "timeNano": 7_000_000_000}
         # The first engine dies after it.
         request.stream(json.dumps(event).encode() + b"\n", is_whole=False)
 
     engine.answers["GET /events"] = tell
 
-    async with api.client.get("/events") as answer:
-        told = [json.loads(await answer.content.readline())["Action"] for _ in range(2)]
+    async with api.client.get("/events") as response:
+        reported = [json.loads(await response.content.readline())["Action"] for _ in range(2)]
 
-    assert told == ["start 1", "start 2"]
-    assert asked[:2] == ["", "7.000000001"]
+    assert reported == ["start 1", "start 2"]
+    assert requested[:2] == ["", "7.000000001"]
 
 
 async def test_events_of_both_come_in_their_order(engine: MockEngine) -> None:
     def tell(request: Request) -> None:
-        twin = {"Type": "network", "Actor": {"ID": "e" * 64, "Attributes": {"type": "swarmlet"}}}
-        told = [
-            twin | {"Action": "create"},
-            twin | {"Action": "connect", "timeNano": 4},
+        local_network = {"Type": "network", "Actor": {"ID": "e" * 64, "Attributes": {"type": "swarmlet"}}}
+        reported = [
+            local_network | {"Action": "create"},
+            local_network | {"Action": "connect", "timeNano": 4},
             {"Type": "container", "Action": "start", "timeNano": 5, "Actor": {"ID": "c1"}},
         ]
-        request.stream(b"".join(json.dumps(each).encode() + b"\n" for each in told))
+        request.stream(b"".join(json.dumps(each).encode() + b"\n" for each in reported))
 
     engine.answers["GET /events"] = tell
     engine.answers["GET /networks"] = lambda request: request.say(200, [twin_of("front-id", "front")])
@@ -491,10 +501,10 @@ async def test_events_of_both_come_in_their_order(engine: MockEngine) -> None:
         await api.post("/secrets/create", {"Name": "key", "Data": "eA=="})
         until = str(int(NOW.timestamp()))
 
-        async with api.client.get("/events", params={"since": "1", "until": until}) as answer:
-            told = [json.loads(line) for line in (await answer.read()).splitlines()]
+        async with api.client.get("/events", params={"since": "1", "until": until}) as response:
+            reported = [json.loads(line) for line in (await response.read()).splitlines()]
 
-        assert [each["Type"] for each in told] == ["network", "container", "secret"]
-        assert told[0]["Actor"] == {"ID": "front-id", "Attributes": {"type": "overlay"}}
-        assert told[2]["scope"] == "swarm"
-        assert told[2]["Actor"]["Attributes"]["name"] == "key"
+        assert [each["Type"] for each in reported] == ["network", "container", "secret"]
+        assert reported[0]["Actor"] == {"ID": "front-id", "Attributes": {"type": "overlay"}}
+        assert reported[2]["scope"] == "swarm"
+        assert reported[2]["Actor"]["Attributes"]["name"] == "key"

@@ -46,8 +46,8 @@ async def test_traefik_finds_the_servers_of_a_service(version: str) -> None:
             n["Id"]: n["Name"] for n in await api.get(f"/{version}/networks", filters=as_go(scope="swarm"))
         }
         (found,) = await api.get(f"/{version}/services")
-        asked = as_go(service=found["ID"], desired_state="running")
-        (task,) = await api.get(f"/{version}/tasks", filters=asked)
+        requested = as_go(service=found["ID"], desired_state="running")
+        (task,) = await api.get(f"/{version}/tasks", filters=requested)
         node = await api.get(f"/{version}/nodes/{task['NodeID']}")
 
         assert found["Spec"]["Labels"] == LABELS
@@ -93,7 +93,7 @@ async def test_portainers_pages_have_what_they_show(version: str) -> None:
             "Manager": "SWMTKN-m",
         }
         # Of the events it shows those of a time that is over: the answer has an end.
-        assert await api.ask("GET", f"{version}/events?since=1&until=2") == (200, None)
+        assert await api.send_request("GET", f"{version}/events?since=1&until=2") == (200, None)
 
 
 def _ids(found: list[dict[str, Any]]) -> list[str]:
@@ -105,8 +105,8 @@ async def test_portainer_cuts_a_head_off_every_line_of_a_log() -> None:
     async with an_api(FRONT, NODE, service) as api:
         api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=[a_line("one"), a_line("two")]))
 
-        asked = "stdout=1&stderr=1&since=0&tail=100&timestamps=0"
-        _, said = await read(api, f"/v1.41/services/{service.id}/logs?{asked}")
+        requested = "stdout=1&stderr=1&since=0&tail=100&timestamps=0"
+        _, output = await read(api, f"/v1.41/services/{service.id}/logs?{requested}")
 
-        assert [line[8:] for line in said.splitlines()] == [b"one", b"two"]
-        assert len(frames(said)) == 2
+        assert [line[8:] for line in output.splitlines()] == [b"one", b"two"]
+        assert len(frames(output)) == 2

@@ -67,8 +67,8 @@ async def test_a_terminals_log_says_what_went_wrong_while_it_was_sent() -> None:
 async def test_half_a_log_is_not_taken_for_a_whole_one() -> None:
     service = a_service("web")
     async with an_api(service, a_task(service)) as api:
-        said = pb.ServiceLogsResponse(lines=[a_line("one")])
-        api.desk.control.log_source = Told(said, failure=RuntimeError("a fault of the program"))
+        output = pb.ServiceLogsResponse(lines=[a_line("one")])
+        api.desk.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
 
         with pytest.raises(aiohttp.ClientPayloadError):
             await read(api, "/services/web/logs?stdout=1")
@@ -85,7 +85,7 @@ async def test_half_a_log_is_not_taken_for_a_whole_one() -> None:
 )
 async def test_a_request_for_logs_that_makes_no_sense_is_refused(path: str, status: int, words: str) -> None:
     async with an_api(a_service("web")) as api:
-        found = await api.ask("GET", f"/services/{path}")
+        found = await api.send_request("GET", f"/services/{path}")
 
         assert found[0] == status
         assert found[1]["message"].startswith(words)

@@ -26,11 +26,11 @@ async def test_swarm_is_made_with_all_that_its_spec_has() -> None:
 
         assert await api.post("/swarm/init", given) == "one"
 
-        (asked,) = api.node.asked
-        assert (asked.advertise_addr, asked.subnet_size) == ("10.0.0.1", 26)
-        assert list(asked.default_addr_pool) == ["10.9.0.0/16"]
-        assert asked.availability == pb.NODE_AVAILABILITY_DRAIN
-        assert asked.snapshot_interval == 5000
+        (requested,) = api.node.asked
+        assert (requested.advertise_addr, requested.subnet_size) == ("10.0.0.1", 26)
+        assert list(requested.default_addr_pool) == ["10.9.0.0/16"]
+        assert requested.availability == pb.NODE_AVAILABILITY_DRAIN
+        assert requested.snapshot_interval == 5000
         stored = (await api.get("/swarm"))["Spec"]
         assert stored["Labels"] == {"a": "b"}
         assert stored["Raft"]["LogEntriesForSlowFollowers"] == 1200
@@ -46,7 +46,7 @@ async def test_the_nodes_own_address_may_be_named_for_data_too(advertised: str) 
 
 async def test_what_a_swarm_cannot_be_made_with_leaves_none_behind() -> None:
     async with an_api(a_cluster()) as api:
-        status, found = await api.ask("POST", "/swarm/init", {"Spec": {"Name": "mine"}})
+        status, found = await api.send_request("POST", "/swarm/init", {"Spec": {"Name": "mine"}})
 
         assert (status, found["message"]) == (400, "modification of cluster name is not allowed")
         assert api.node.asked[-1] == pb.SwarmLeaveRequest(force=True)
@@ -57,7 +57,7 @@ async def test_node_joins_at_the_first_manager_that_answers() -> None:
         api.node.refusals = [Unavailable("nobody there")]
 
         given = {"RemoteAddrs": ["10.0.0.2:2377", "10.0.0.3:2377"], "JoinToken": "SWMTKN-1-a-b"}
-        assert await api.ask("POST", "/swarm/join", given) == (200, None)
+        assert await api.send_request("POST", "/swarm/join", given) == (200, None)
 
         assert api.node.asked[-1].remote_address == "10.0.0.3:2377"
         assert api.node.asked[-1].token == "SWMTKN-1-a-b"
@@ -67,8 +67,8 @@ async def test_manager_leaves_only_by_force_and_says_so_with_dockers_status() ->
     async with an_api() as api:
         api.node.refusals = [FailedPrecondition("You are attempting to leave the swarm ...")]
 
-        assert (await api.ask("POST", "/swarm/leave"))[0] == 503
-        assert await api.ask("POST", "/swarm/leave?force=1") == (200, None)
+        assert (await api.send_request("POST", "/swarm/leave"))[0] == 503
+        assert await api.send_request("POST", "/swarm/leave?force=1") == (200, None)
         assert api.node.asked[-1].force
 
 
@@ -76,7 +76,7 @@ async def test_who_unlocks_what_is_open_is_told_of_a_conflict() -> None:
     async with an_api() as api:
         api.node.refusals = [FailedPrecondition("swarm is not locked")]
 
-        found = await api.ask("POST", "/swarm/unlock", {"UnlockKey": "SWMKEY-1-a"})
+        found = await api.send_request("POST", "/swarm/unlock", {"UnlockKey": "SWMKEY-1-a"})
 
         assert found == (409, {"message": "swarm is not locked"})
 
@@ -88,9 +88,9 @@ async def test_errors_recommend_the_commands_that_the_client_has() -> None:
             FailedPrecondition('allow it with "swarmlet swarm update --allow devices"'),
         ]
         join = {"RemoteAddrs": ["10.0.0.1"]}
-        said = [(await api.ask("POST", "/swarm/join", join))[1]["message"] for _ in range(2)]
+        output = [(await api.send_request("POST", "/swarm/join", join))[1]["message"] for _ in range(2)]
 
-        assert said == ['Use "docker swarm leave"', 'allow it with "swarmlet swarm update --allow devices"']
+        assert output == ['Use "docker swarm leave"', 'allow it with "swarmlet swarm update --allow devices"']
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ async def test_errors_recommend_the_commands_that_the_client_has() -> None:
 )
 async def test_what_makes_no_sense_is_refused(path: str, given: dict[str, Any], words: str) -> None:
     async with an_api() as api:
-        status, found = await api.ask("POST", f"/swarm/{path}", given)
+        status, found = await api.send_request("POST", f"/swarm/{path}", given)
 
         assert status == 400
         assert found["message"].startswith(words)

@@ -22,7 +22,7 @@ async def test_tasks_are_found_by_the_name_of_their_service() -> None:
         assert found == await api.get(f"/tasks/{task.id}")
         assert found["Status"]["State"] == "running"
         assert found["Spec"]["ContainerSpec"]["Image"] == "image:1"
-        status, missing = await api.ask("GET", "/tasks", params={"filters": '{"service":["none"]}'})
+        status, missing = await api.send_request("GET", "/tasks", params={"filters": '{"service":["none"]}'})
         assert (status, missing["message"]) == (404, "service none not found")
 
 
@@ -36,7 +36,7 @@ async def test_node_is_shown_drained_and_removed() -> None:
         version = str((await api.get("/nodes/two"))["Version"]["Index"])
         assert await api.post("/nodes/two/update", spec, version=version) is None
         assert (await api.get("/nodes/two"))["Spec"] == spec
-        assert await api.ask("DELETE", "/nodes/two", params={"force": "True"}) == (200, None)
+        assert await api.send_request("DELETE", "/nodes/two", params={"force": "True"}) == (200, None)
         assert len(await api.get("/nodes")) == 1
 
 
@@ -48,7 +48,9 @@ async def test_node_keeps_what_an_update_does_not_say(missing: str) -> None:
         spec = {"Role": "manager", "Availability": "active", "Labels": {"disk": "ssd"}}
         del spec[missing]
 
-        refused = await api.ask("POST", f"/nodes/one/update?version={node['Version']['Index']}", spec)
+        refused = await api.send_request(
+            "POST", f"/nodes/one/update?version={node['Version']['Index']}", spec
+        )
 
         assert refused == (400, {"message": f'invalid {missing}: ""'})
         assert await api.get("/nodes/one") == node
@@ -66,14 +68,14 @@ async def test_secrets_and_configs(noun: str) -> None:
         assert shown["Spec"].get("Data") == (data if noun == "config" else None)
         assert len(await api.get(f"/{noun}s", filters='{"name":["key"]}')) == 2
         assert len(await api.get(f"/{noun}s", filters='{"names":["key"]}')) == 1
-        taken = await api.ask("POST", f"/{noun}s/create", {"Name": "key", "Data": data})
+        taken = await api.send_request("POST", f"/{noun}s/create", {"Name": "key", "Data": data})
         assert taken == (409, {"message": f"{noun} key already exists"})
         # What `docker stack deploy` does each time.
         same = {"Name": "key", "Labels": {}, "Data": data}
         await api.post(f"/{noun}s/{made['ID']}/update", same, version=str(shown["Version"]["Index"]))
         assert await api.get(f"/{noun}s/key") == shown
-        assert await api.ask("DELETE", f"/{noun}s/key") == (204, None)
-        assert await api.ask("GET", f"/{noun}s/{made['ID']}") == (
+        assert await api.send_request("DELETE", f"/{noun}s/key") == (204, None)
+        assert await api.send_request("GET", f"/{noun}s/{made['ID']}") == (
             404,
             {"message": f"{noun} {made['ID']} not found"},
         )
@@ -86,14 +88,16 @@ async def test_dockers_stack_deploy_does_not_undo_a_change_made_outside_the_stac
         version = (await api.get("/secrets/shop_key"))["Version"]["Index"]
         stale = {"Name": "shop_key", "Labels": {"com.docker.stack.namespace": "shop"}, "Data": "b2xk"}
 
-        status, found = await api.ask("POST", f"/secrets/{secret.id}/update?version={version}", stale)
+        status, found = await api.send_request(
+            "POST", f"/secrets/{secret.id}/update?version={version}", stale
+        )
 
         assert (status, "changed outside the stack" in found["message"]) == (400, True)
 
 
 async def test_network_is_made_as_docker_asks_for_it() -> None:
     async with an_api() as api:
-        asked = {
+        requested = {
             "Name": "front",
             "Driver": "overlay",
             "Attachable": True,
@@ -101,22 +105,22 @@ async def test_network_is_made_as_docker_asks_for_it() -> None:
             "IPAM": {"Driver": "default", "Config": [{"Subnet": "10.5.0.0/24", "Gateway": "10.5.0.1"}]},
             "Options": {"com.docker.network.driver.mtu": "1400"},
         }
-        made = await api.post("/networks/create", asked)
+        made = await api.post("/networks/create", requested)
         shown = await api.get("/networks/front", scope="swarm")
 
         assert made == {"Id": shown["Id"], "Warning": ""}
         for key in ("Name", "Driver", "Attachable", "Labels", "Options"):
-            assert shown[key] == asked[key]
+            assert shown[key] == requested[key]
         assert (shown["Scope"], shown["EnableIPv4"]) == ("swarm", True)
         assert shown["IPAM"]["Config"] == [{"Subnet": "10.5.0.0/24", "Gateway": "10.5.0.1"}]
         assert await api.get("/networks", filters='{"label":{"a=b":true}}') == [shown]
-        assert (await api.ask("GET", "/networks/front?scope=local"))[0] == 404
-        assert await api.ask("DELETE", "/networks/front") == (204, None)
+        assert (await api.send_request("GET", "/networks/front?scope=local"))[0] == 404
+        assert await api.send_request("DELETE", "/networks/front") == (204, None)
 
 
 async def test_network_of_one_engine_is_refused_with_the_way_to_make_one_of_the_swarm() -> None:
     async with an_api() as api:
-        status, found = await api.ask("POST", "/networks/create", {"Name": "front"})
+        status, found = await api.send_request("POST", "/networks/create", {"Name": "front"})
 
         assert status == 501
         assert found["message"].endswith("use --driver overlay for a swarm network")
@@ -124,9 +128,9 @@ async def test_network_of_one_engine_is_refused_with_the_way_to_make_one_of_the_
 
 async def test_network_of_the_swarm_without_ipv4_is_refused() -> None:
     async with an_api() as api:
-        asked = {"Name": "front", "Driver": "overlay", "EnableIPv4": False}
+        requested = {"Name": "front", "Driver": "overlay", "EnableIPv4": False}
 
-        refused = await api.ask("POST", "/networks/create", asked)
+        refused = await api.send_request("POST", "/networks/create", requested)
 
         assert refused == (400, {"message": "IPv4 cannot be disabled in a Swarm scoped network"})
 
@@ -137,9 +141,9 @@ async def test_network_goes_when_the_last_task_of_a_removed_service_has_ended() 
     service = a_service("web", task_template=template)
     task = a_task(service)
     async with an_api(network, service, task) as api:
-        used = await api.ask("DELETE", "/networks/front")
-        await api.ask("DELETE", "/services/web")
-        leaving = asyncio.ensure_future(api.ask("DELETE", "/networks/front"))
+        used = await api.send_request("DELETE", "/networks/front")
+        await api.send_request("DELETE", "/services/web")
+        leaving = asyncio.ensure_future(api.send_request("DELETE", "/networks/front"))
         # Answers, and so has been served, after the other one began to wait.
         await api.get("/tasks")
         assert not leaving.done()
@@ -163,14 +167,16 @@ async def test_swarm_is_shown_and_its_tokens_change_on_demand() -> None:
         await api.post("/swarm/update", limit, version=str(shown["Version"]["Index"]))
         changed = await api.get("/swarm")
         assert changed["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"] == 3
-        refused = await api.ask("POST", "/swarm/update?version=1&rotateWorkerToken=perhaps", shown["Spec"])
+        refused = await api.send_request(
+            "POST", "/swarm/update?version=1&rotateWorkerToken=perhaps", shown["Spec"]
+        )
         assert refused == (400, {"message": "invalid value for rotateWorkerToken: perhaps"})
 
 
 async def test_registries_are_not_asked_where_tasks_are_programs() -> None:
     async with an_api() as api:
-        status, found = await api.ask("GET", "/distribution/registry.example/some/image:1/json")
-        wrong = await api.ask("GET", "/distribution/UPPER/json")
+        status, found = await api.send_request("GET", "/distribution/registry.example/some/image:1/json")
+        wrong = await api.send_request("GET", "/distribution/UPPER/json")
 
         assert status == 501
         assert found["message"].startswith("no registry is asked")

@@ -31,7 +31,7 @@ async def test_every_version_up_to_the_newest_is_answered(prefix: str) -> None:
 async def test_other_versions_are_refused_in_dockers_words(version: str, words: str) -> None:
     async with an_api() as api:
         for path in ("services", "containers/json"):
-            status, found = await api.ask("GET", f"/v{version}/{path}")
+            status, found = await api.send_request("GET", f"/v{version}/{path}")
 
             assert status == 400
             assert found["message"].startswith(words)
@@ -59,7 +59,7 @@ async def test_info_tells_the_nodes_part_in_the_swarm() -> None:
 
 async def test_a_worker_answers_as_docker_does_and_not_for_the_cluster() -> None:
     async with an_api(is_manager=False) as api:
-        status, found = await api.ask("GET", "/services")
+        status, found = await api.send_request("GET", "/services")
         info = await api.get("/info")
 
         assert status == 503
@@ -90,7 +90,7 @@ async def test_filters_come_in_either_form(filters: str) -> None:
 )
 async def test_filters_that_mean_nothing_are_refused(filters: str, words: str) -> None:
     async with an_api() as api:
-        status, found = await api.ask("GET", "/services", params={"filters": filters})
+        status, found = await api.send_request("GET", "/services", params={"filters": filters})
 
         assert status == 400
         assert found["message"].startswith(words)
@@ -120,7 +120,7 @@ async def test_a_body_that_makes_no_sense_is_refused(body: bytes, kind: str, sta
             options = {"data": body, "headers": {"Content-Type": kind}}
             if path == "/networks/create" and body == b'{"Name":1}':
                 options["data"] = b'{"Name":1,"Driver":"overlay"}'
-            found = await api.ask("POST", path, **options)
+            found = await api.send_request("POST", path, **options)
 
             assert found[0] == status
             assert found[1]["message"].startswith(words)
@@ -133,7 +133,7 @@ async def test_a_body_too_large_is_refused_also_where_its_length_is_not_told() -
 
     async with an_api() as api:
         headers = {"Content-Type": "application/json"}
-        status, found = await api.ask("POST", "/secrets/create", data=chunks(), headers=headers)
+        status, found = await api.send_request("POST", "/secrets/create", data=chunks(), headers=headers)
 
         assert status == 413
         assert "may have 2097152 bytes" in found["message"]
@@ -142,7 +142,7 @@ async def test_a_body_too_large_is_refused_also_where_its_length_is_not_told() -
 async def test_what_is_an_engines_is_refused_on_a_node_without_one() -> None:
     async with an_api() as api:
         for method, path in (("GET", "/v1.41/containers/json"), ("POST", "/containers/create")):
-            status, found = await api.ask(method, path, {} if method == "POST" else None)
+            status, found = await api.send_request(method, path, {} if method == "POST" else None)
 
             assert status == 501
             assert found["message"].startswith("/containers is not implemented on this node: it has no")
@@ -150,15 +150,15 @@ async def test_what_is_an_engines_is_refused_on_a_node_without_one() -> None:
 
 async def test_what_docker_does_not_have_either_is_not_found() -> None:
     async with an_api() as api:
-        assert await api.ask("GET", "/nonsense") == (404, {"message": "page not found"})
-        assert await api.ask("PUT", "/services") == (404, {"message": "page not found"})
+        assert await api.send_request("GET", "/nonsense") == (404, {"message": "page not found"})
+        assert await api.send_request("PUT", "/services") == (404, {"message": "page not found"})
 
 
 async def test_a_failure_of_ours_is_told_without_its_details(monkeypatch: pytest.MonkeyPatch) -> None:
     async with an_api() as api:
         monkeypatch.setattr(api.desk.control, "list_services", None)
 
-        status, found = await api.ask("GET", "/services")
+        status, found = await api.send_request("GET", "/services")
 
         assert (status, found) == (500, {"message": "internal error; see the daemon's log"})
 

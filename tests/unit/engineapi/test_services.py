@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control import frontend as doors
+from swarmlet.control import frontend
 from swarmlet.engineapi import tasks
-from swarmlet.engineapi.preserve_fields import keep_unsaid
+from swarmlet.engineapi.preserve_fields import preserve_fields
 from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_job, a_node, a_service, a_task
@@ -51,8 +51,8 @@ async def test_service_is_created_shown_and_removed() -> None:
         assert shown["ID"] == made["ID"]
         assert shown["Spec"]["Mode"] == {"Replicated": {"Replicas": 2}}
         assert shown["Spec"]["EndpointSpec"]["Ports"][0]["Protocol"] == "tcp"
-        assert await api.ask("DELETE", "/services/web") == (200, None)
-        assert await api.ask("GET", "/services/web") == (404, {"message": "service web not found"})
+        assert await api.send_request("DELETE", "/services/web") == (200, None)
+        assert await api.send_request("GET", "/services/web") == (404, {"message": "service web not found"})
 
 
 async def test_defaults_are_shown_on_demand_and_the_endpoint_mode_always() -> None:
@@ -65,7 +65,7 @@ async def test_defaults_are_shown_on_demand_and_the_endpoint_mode_always() -> No
         assert full["Spec"]["UpdateConfig"]["Monitor"] == 5_000_000_000
         assert plain["Spec"]["TaskTemplate"]["Runtime"] == "container"
         assert plain["Spec"]["TaskTemplate"]["ContainerSpec"]["Isolation"] == "default"
-        status, found = await api.ask("GET", "/services/web?insertDefaults=maybe")
+        status, found = await api.send_request("GET", "/services/web?insertDefaults=maybe")
         assert (status, found["message"]) == (400, "invalid value for insertDefaults: maybe")
 
 
@@ -87,7 +87,7 @@ async def test_update_needs_the_version_that_was_read() -> None:
             ("9" * 5000, 400, "invalid service version '999"),
             ("77", 500, "update out of sequence"),
         ):
-            found = await api.ask("POST", "/services/web/update", SPEC, params={"version": version})
+            found = await api.send_request("POST", "/services/web/update", SPEC, params={"version": version})
 
             assert found[0] == status
             assert words in found[1]["message"]
@@ -133,26 +133,26 @@ async def test_an_update_without_changes_does_not_end_as_the_one_before() -> Non
 
 
 async def test_progress_is_told_when_there_is_news(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "HOLD_SECONDS_MAX", 1000.0)
+    monkeypatch.setattr(tasks, "HOLD_TIMEOUT_SECONDS", 1000.0)
     async with an_api() as api:
         made = await api.post("/services/create", SPEC)
         filters = json.dumps({"service": {made["ID"]: True}, "_up-to-date": {"true": True}})
 
         # What is there is new to a display that has just begun.
         assert await api.get("/tasks", filters=filters) == []
-        asked = asyncio.ensure_future(api.get("/tasks", filters=filters))
+        requested = asyncio.ensure_future(api.get("/tasks", filters=filters))
         for number in count():
             await change(api, {**SPEC, "Labels": {"number": str(number)}})
-            if asked.done():
+            if requested.done():
                 break
 
-        assert await asked == []
+        assert await requested == []
 
 
 async def test_a_progress_display_ends_when_the_service_was_monitored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tasks, "HOLD_SECONDS_MAX", 1000.0)
+    monkeypatch.setattr(tasks, "HOLD_TIMEOUT_SECONDS", 1000.0)
     async with an_api(a_service("web", update_config=pb.UpdateConfig(monitor_ns=10**8))) as api:
         filters = json.dumps({"service": {stored(api).id: True}, "_up-to-date": {"true": True}})
 
@@ -195,7 +195,9 @@ async def test_what_no_update_can_do_is_not_implemented(changed: dict[str, Any],
         await api.post("/services/create", SPEC)
         version = str(stored(api).version.index)
 
-        found = await api.ask("POST", "/services/web/update", SPEC | changed, params={"version": version})
+        found = await api.send_request(
+            "POST", "/services/web/update", SPEC | changed, params={"version": version}
+        )
 
         assert found == (501, {"message": words})
 
@@ -215,16 +217,16 @@ def a_richer_service() -> pb.Service:
 
 def test_update_keeps_what_dockers_clients_do_not_know() -> None:
     current = a_richer_service().spec
-    asked = a_service(
+    requested = a_service(
         "web", endpoint_spec=pb.EndpointSpec(ports=[pb.PortConfig(target_port=80, published_port=80)])
     )
-    asked.spec.task_template.resources.limits.memory_bytes = 2**28
+    requested.spec.task_template.resources.limits.memory_bytes = 2**28
 
-    keep_unsaid(asked.spec, current, (1, 50))
+    preserve_fields(requested.spec, current, (1, 50))
 
     expected = a_richer_service().spec
     expected.task_template.resources.limits.memory_bytes = 2**28
-    assert asked.spec == expected
+    assert requested.spec == expected
 
 
 async def test_scaling_with_an_older_client_keeps_the_part_of_a_volume_that_is_mounted() -> None:
@@ -246,39 +248,39 @@ async def test_scaling_with_an_older_client_keeps_the_part_of_a_volume_that_is_m
 
 
 def test_a_client_that_knows_a_key_and_leaves_it_out_wants_it_gone() -> None:
-    asked = a_service("web").spec
+    requested = a_service("web").spec
 
-    keep_unsaid(asked, a_richer_service().spec, (1, 52))
+    preserve_fields(requested, a_richer_service().spec, (1, 52))
 
-    assert not asked.task_template.resources.HasField("swap_bytes")
+    assert not requested.task_template.resources.HasField("swap_bytes")
 
 
 def test_what_is_of_another_mode_is_not_kept() -> None:
-    asked = a_job("web").spec
+    requested = a_job("web").spec
 
-    keep_unsaid(asked, a_richer_service().spec, (1, 50))
+    preserve_fields(requested, a_richer_service().spec, (1, 50))
 
-    assert asked.mode == a_job("web").spec.mode
+    assert requested.mode == a_job("web").spec.mode
 
 
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bytes]]:
     """What it was asked for; it knows every image."""
-    asked: list[tuple[str, bytes]] = []
+    requested: list[tuple[str, bytes]] = []
 
     def pin(image: str, auth: bytes) -> PinnedImage:
-        asked.append((image, auth))
+        requested.append((image, auth))
         return PinnedImage(f"{image}@{DIGEST}")
 
-    monkeypatch.setattr(doors, "pin", pin)
-    return asked
+    monkeypatch.setattr(frontend, "pin", pin)
+    return requested
 
 
 async def test_image_is_pinned_for_old_clients(registry: list[tuple[str, bytes]]) -> None:
     auth = base64.urlsafe_b64encode(json.dumps({"username": "me", "password": "?>"}).encode())
     async with an_api(runtime="docker") as api:
         headers = {"X-Registry-Auth": auth.decode().rstrip("=")}
-        status, made = await api.ask("POST", f"{OLD}/services/create", SPEC, headers=headers)
+        status, made = await api.send_request("POST", f"{OLD}/services/create", SPEC, headers=headers)
 
         assert (status, made["Warnings"]) == (201, None)
         assert registry == [("nginx:1", auth)]
@@ -304,7 +306,7 @@ async def test_credentials_are_taken_whatever_the_case_of_their_keys(
     given = {"ServerAddress": "example.com", "Username": "me", "Password": "secret"}
     headers = {"X-Registry-Auth": base64.urlsafe_b64encode(json.dumps(given).encode()).decode()}
     async with an_api(runtime="docker") as api:
-        await api.ask("POST", f"{OLD}/services/create", SPEC, headers=headers)
+        await api.send_request("POST", f"{OLD}/services/create", SPEC, headers=headers)
 
         auth = stored(api).spec.task_template.container_spec.pull_auth
         assert Credentials.from_header(auth) == Credentials("me", "secret")
@@ -316,7 +318,9 @@ async def test_an_update_without_credentials_asks_the_same_registry_with_the_sto
 ) -> None:
     auth = base64.urlsafe_b64encode(b'{"username": "me"}')
     async with an_api(runtime="docker") as api:
-        await api.ask("POST", f"{OLD}/services/create", SPEC, headers={"X-Registry-Auth": auth.decode()})
+        await api.send_request(
+            "POST", f"{OLD}/services/create", SPEC, headers={"X-Registry-Auth": auth.decode()}
+        )
 
         for image in ("nginx:2", "example.com/nginx:3"):
             await change(api, json.loads(json.dumps(SPEC).replace("nginx:1", image)), OLD)
@@ -348,7 +352,9 @@ async def test_images_of_other_clients_are_stored_as_they_are_given(
 @pytest.mark.parametrize("header", ["nonsense", "W10=", "e30", "\u00e9"])
 async def test_credentials_that_cannot_be_read_are_refused(header: str) -> None:
     async with an_api() as api:
-        status, found = await api.ask("POST", "/services/create", SPEC, headers={"X-Registry-Auth": header})
+        status, found = await api.send_request(
+            "POST", "/services/create", SPEC, headers={"X-Registry-Auth": header}
+        )
 
         if header == "e30":
             # None, as `docker` writes it.

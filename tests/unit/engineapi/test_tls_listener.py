@@ -17,7 +17,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.engineapi.tls_listener import SecuredDoor, server_context
+from swarmlet.engineapi.tls_listener import TlsListener, server_context
 from tests.builders import a_service
 from tests.dockerclient import DOCKER
 from tests.mockengine import MockEngine, Request, mock_engine
@@ -54,10 +54,10 @@ async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
     node = FakeNode(make_desk(a_service("web")), runtime="docker", engine_url=engine.url)
     api = EngineAPI([], node)
     api.start()
-    door = SecuredDoor(server_context(known), api.connect)
-    await door.start("127.0.0.1", 0)
-    yield f"tcp://127.0.0.1:{door.port}"
-    await door.stop()
+    listener = TlsListener(server_context(known), api.connect)
+    await listener.start("127.0.0.1", 0)
+    yield f"tcp://127.0.0.1:{listener.port}"
+    await listener.stop()
     await api.stop()
 
 
@@ -132,20 +132,20 @@ async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(kn
     desk = make_desk(a_service("web"))
     desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
     api = EngineAPI([], FakeNode(desk))
-    door = SecuredDoor(server_context(known), api.connect)
-    await door.start("127.0.0.1", 0)
+    listener = TlsListener(server_context(known), api.connect)
+    await listener.start("127.0.0.1", 0)
     context = ssl.create_default_context(cafile=known / "ca.pem")
     context.load_cert_chain(known / "cert.pem", known / "key.pem")
-    reader, writer = await asyncio.open_connection("127.0.0.1", door.port, ssl=context)
+    reader, writer = await asyncio.open_connection("127.0.0.1", listener.port, ssl=context)
     writer.write(b"GET /services/web/logs?stdout=1&follow=1 HTTP/1.1\r\nHost: docker\r\n\r\n")
     await reader.readuntil(b"one\n")
-    await eventually(lambda: is_probed(door.port))
+    await eventually(lambda: is_probed(listener.port))
 
     reset(writer)
 
     async with asyncio.timeout(5):
         await source.closed.wait()
-    await door.stop()
+    await listener.stop()
     await api.stop()
 
 

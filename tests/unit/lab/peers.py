@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.lab import partitions as cuts
-from swarmlet.lab import processes
+from swarmlet.lab import partitions, processes
 
 LAB = f"unit{os.getpid()}"
 """Of this process: others test labs at the same time."""
@@ -57,7 +56,7 @@ class Peer:
 
     def __init__(self, name: str, address: str, log: Path) -> None:
         self.name, self.address = name, address
-        self.group = cuts.make_group(LAB, name)
+        self.group = partitions.make_group(LAB, name)
         assert self.group is not None
         # As the lab does it: sockets belong to the group in which they are made.
         enter = 'echo $$ > "$0" && exec "$@"'
@@ -70,7 +69,7 @@ class Peer:
         )
         assert self._answer() == "listening"
 
-    def ask(self, verb: str, other: Peer) -> bool:
+    def send_request(self, verb: str, other: Peer) -> bool:
         assert self.process.stdin is not None
         print(verb, other.address, file=self.process.stdin, flush=True)
         return self._answer() == "yes"
@@ -88,13 +87,13 @@ class Peer:
 def peers(tmp_path: Path) -> Iterator[list[Peer]]:
     if os.geteuid() != 0 or not shutil.which("nft"):
         pytest.skip("cutting needs root and nft")
-    if cuts.make_group(LAB, "probe") is None:
+    if partitions.make_group(LAB, "probe") is None:
         pytest.skip("cutting needs version 2 control groups")
     made = [Peer(f"manager{i}", own_address(i), tmp_path / "log") for i in (1, 2, 3)]
     yield made
     for peer in made:
         peer.end()
-    cuts.heal_all(LAB)
-    processes.remove_groups(cuts.group_prefix(LAB))
-    assert processes.groups(cuts.group_prefix(LAB)) == []
-    assert cuts.cut_nodes(LAB) == frozenset()
+    partitions.heal_all(LAB)
+    processes.remove_groups(partitions.group_prefix(LAB))
+    assert processes.groups(partitions.group_prefix(LAB)) == []
+    assert partitions.cut_nodes(LAB) == frozenset()

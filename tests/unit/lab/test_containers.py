@@ -36,9 +36,9 @@ def test_only_what_lives_is_killed_and_what_ended_meanwhile_is_no_error(engine: 
 
     containers.kill("node1")
 
-    asked = [unquote(asked) for asked in engine.asked if asked != "GET /version"]
-    assert 'filters={"label":+["io.swarmlet.owner=node1"]}' in asked[0]
-    assert sorted(asked[1:]) == ["POST /v1.41/containers/runs/kill", "POST /v1.41/containers/waits/kill"]
+    requested = [unquote(requested) for requested in engine.asked if requested != "GET /version"]
+    assert 'filters={"label":+["io.swarmlet.owner=node1"]}' in requested[0]
+    assert sorted(requested[1:]) == ["POST /v1.41/containers/runs/kill", "POST /v1.41/containers/waits/kill"]
     assert containers.addresses("node1") == ["172.17.0.3"]
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.lab import cluster, layout
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.base import TaskResources
 from swarmlet.runtime.task_files import TaskFiles
 from tests.builders import a_secret, an_id
@@ -40,7 +40,7 @@ def test_secrets_of_a_node_that_left_its_first_swarm_are_gone_with_the_lab(tmp_p
     node_id = an_id("node")
     lab, secret = _lab_with_secret(tmp_path, an_id("first"), node_id)
     lab.nodes[0].directory.mkdir()
-    memory_notes.keep_only(node_id, lab.nodes[0].state_dir)
+    tmpfs_owner.keep_only(node_id, lab.nodes[0].state_dir)
 
     cluster.down(lab.directory)
 
@@ -52,7 +52,7 @@ def test_secrets_are_gone_with_a_lab_that_lost_its_layout(tmp_path: Path) -> Non
     lab, secret = _lab_with_secret(tmp_path, node_id, node_id)
     lab.nodes[0].directory.mkdir()
     lab.nodes[0].log.touch()
-    memory_notes.keep_only(node_id, lab.nodes[0].state_dir)
+    tmpfs_owner.keep_only(node_id, lab.nodes[0].state_dir)
     (lab.directory / "lab.json").unlink()
 
     cluster.down(lab.directory)

@@ -120,8 +120,8 @@ def test_an_engine_that_is_off_is_told_and_gets_the_image_later(tmp_path: Path) 
 
 
 def test_a_ping_tells_a_live_engine_from_none(engine: Engine, tmp_path: Path) -> None:
-    assert engines.engine_answers(engine.path)
-    assert not engines.engine_answers(tmp_path / "none.sock")
+    assert engines.engine_responds(engine.path)
+    assert not engines.engine_responds(tmp_path / "none.sock")
 
 
 @pytest.mark.parametrize(("member", "name"), [("bin/sh", ""), ("manifest.json", "web:1")])

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from swarmlet.lab.loadgen import Load, fetch
+from swarmlet.lab.loadgen import LoadGenerator, fetch
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -31,11 +31,11 @@ async def serving(handler: Handler) -> AsyncIterator[str]:
         server.close()
 
 
-def answering(answer: bytes, *, times: int = 1) -> Handler:
+def answering(response: bytes, *, times: int = 1) -> Handler:
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         for _ in range(times):
             await reader.readuntil(b"\r\n\r\n")
-            writer.write(answer)
+            writer.write(response)
             await writer.drain()
 
     return handle
@@ -96,7 +96,7 @@ async def test_a_request_that_is_sent_late_has_as_much_time_as_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving(answering(HELLO)) as url:
-        load = Load([url], rate=100.0)
+        load = LoadGenerator([url], rate=100.0)
         load.start()
         # As for a process that got no processor for a minute.
         monkeypatch.setattr(load, "_began", asyncio.get_running_loop().time() - 60)
@@ -107,16 +107,16 @@ async def test_a_request_that_is_sent_late_has_as_much_time_as_others(
 
 
 async def test_while_this_process_stands_still_no_time_passes_for_requests() -> None:
-    asked, may_answer = asyncio.Event(), asyncio.Event()
+    requested, may_answer = asyncio.Event(), asyncio.Event()
 
     async def late(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.set()
+        requested.set()
         await may_answer.wait()
         await answering(HELLO)(reader, writer)
 
     async with serving(late) as url:
         fetching = asyncio.create_task(fetch(url, timeout=0.5))
-        await asked.wait()
+        await requested.wait()
         time.sleep(1)  # noqa: ASYNC251 - that is what it is about
         may_answer.set()
         outcome = await fetching
@@ -127,7 +127,7 @@ async def test_while_this_process_stands_still_no_time_passes_for_requests() -> 
 async def test_requests_go_to_every_target_in_turn() -> None:
     async with serving(answering(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\na")) as a:
         async with serving(answering(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nb")) as b:
-            async with Load([a, b], rate=500) as load:
+            async with LoadGenerator([a, b], rate=500) as load:
                 await until(lambda: load.outcome.total >= 40)
 
     assert load.outcome.failed == 0
@@ -144,7 +144,7 @@ async def test_a_kept_connection_carries_many_requests() -> None:
             await answering(HELLO, times=1000)(reader, writer)
 
     async with serving(counted) as url:
-        async with Load([url], rate=50, keep_alive=True) as load:
+        async with LoadGenerator([url], rate=50, keep_alive=True) as load:
             await until(lambda: load.outcome.total >= 10)
 
     assert load.outcome.failed == 0
@@ -153,7 +153,7 @@ async def test_a_kept_connection_carries_many_requests() -> None:
 
 async def test_a_connection_closed_while_idle_is_replaced_and_not_a_failure() -> None:
     async with serving(answering(HELLO, times=1)) as url:
-        async with Load([url], rate=50, keep_alive=True) as load:
+        async with LoadGenerator([url], rate=50, keep_alive=True) as load:
             await until(lambda: load.outcome.total >= 10)
 
     assert load.outcome.failed == 0
@@ -162,7 +162,7 @@ async def test_a_connection_closed_while_idle_is_replaced_and_not_a_failure() ->
 async def test_a_target_that_was_left_counts_no_failures() -> None:
     async with serving(answering(HELLO)) as alive:
         async with serving(answering(HELLO)) as dying:
-            async with Load([alive, dying], rate=200) as load:
+            async with LoadGenerator([alive, dying], rate=200) as load:
                 await until(lambda: load.outcome.total >= 10)
                 load.leave(dying)
                 before = load.outcome.total
@@ -173,6 +173,6 @@ async def test_a_target_that_was_left_counts_no_failures() -> None:
 
 async def test_a_load_needs_something_to_do() -> None:
     with pytest.raises(ValueError, match="targets"):
-        Load([], rate=1)
+        LoadGenerator([], rate=1)
     with pytest.raises(ValueError, match="http"):
-        Load(["ftp://x/"], rate=1)
+        LoadGenerator(["ftp://x/"], rate=1)

@@ -7,8 +7,7 @@ import os
 import pytest
 
 from swarmlet.api.errors import PermissionDenied
-from swarmlet.lab import partitions as cuts
-from swarmlet.lab import processes
+from swarmlet.lab import partitions, processes
 from tests.unit.lab.peers import LAB, Peer, peers
 
 __all__ = ["peers"]
@@ -18,57 +17,57 @@ __all__ = ["peers"]
 def test_a_cut_node_reaches_nobody_and_is_reached_by_nobody(peers: list[Peer]) -> None:
     cut, other, _ = peers
 
-    cuts.cut(LAB, cut.name, 1, [])
+    partitions.cut(LAB, cut.name, 1, [])
 
-    assert not cut.ask("open", other)
-    assert not other.ask("open", cut)
+    assert not cut.send_request("open", other)
+    assert not other.send_request("open", cut)
 
 
 @pytest.mark.root
 def test_a_cut_node_still_reaches_itself(peers: list[Peer]) -> None:
     cut = peers[0]
 
-    cuts.cut(LAB, cut.name, 1, [])
+    partitions.cut(LAB, cut.name, 1, [])
 
-    assert cut.ask("open", cut)
-    assert cut.ask("talk", cut)
+    assert cut.send_request("open", cut)
+    assert cut.send_request("talk", cut)
 
 
 @pytest.mark.root
 def test_the_others_still_reach_each_other(peers: list[Peer]) -> None:
     cut, one, two = peers
 
-    cuts.cut(LAB, cut.name, 1, [])
+    partitions.cut(LAB, cut.name, 1, [])
 
-    assert one.ask("open", two)
-    assert two.ask("open", one)
+    assert one.send_request("open", two)
+    assert two.send_request("open", one)
 
 
 @pytest.mark.root
 def test_established_connections_go_silent_and_come_back(peers: list[Peer]) -> None:
     cut, other, _ = peers
-    assert cut.ask("open", other)
+    assert cut.send_request("open", other)
 
-    cuts.cut(LAB, cut.name, 1, [])
+    partitions.cut(LAB, cut.name, 1, [])
 
-    assert not cut.ask("talk", other)
-    cuts.heal(LAB, cut.name)
-    assert cut.ask("talk", other)
+    assert not cut.send_request("talk", other)
+    partitions.heal(LAB, cut.name)
+    assert cut.send_request("talk", other)
 
 
 @pytest.mark.root
 def test_two_cut_nodes_do_not_reach_each_other_and_heal_one_by_one(peers: list[Peer]) -> None:
     one, two, other = peers
 
-    cuts.cut(LAB, one.name, 1, [])
-    cuts.cut(LAB, two.name, 2, [])
+    partitions.cut(LAB, one.name, 1, [])
+    partitions.cut(LAB, two.name, 2, [])
 
-    assert not one.ask("open", two)
-    assert cuts.cut_nodes(LAB) == {one.name, two.name}
-    cuts.heal(LAB, one.name)
-    assert cuts.cut_nodes(LAB) == {two.name}
-    assert one.ask("open", other)
-    assert not two.ask("open", other)
+    assert not one.send_request("open", two)
+    assert partitions.cut_nodes(LAB) == {one.name, two.name}
+    partitions.heal(LAB, one.name)
+    assert partitions.cut_nodes(LAB) == {two.name}
+    assert one.send_request("open", other)
+    assert not two.send_request("open", other)
 
 
 @pytest.mark.root
@@ -83,5 +82,5 @@ def test_without_root_a_cut_says_that_it_needs_it(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
 
     with pytest.raises(PermissionDenied, match="root"):
-        cuts.cut(LAB, "manager1", 1, [])
-    cuts.heal_all(LAB)
+        partitions.cut(LAB, "manager1", 1, [])
+    partitions.heal_all(LAB)

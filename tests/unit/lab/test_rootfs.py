@@ -9,9 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.lab import backends as ground
-from swarmlet.lab import hosts, layout
-from swarmlet.lab import rootfs as roots
+from swarmlet.lab import backends, hosts, layout, rootfs
 from swarmlet.lab.cli import lab
 
 
@@ -32,34 +30,34 @@ def add(root: Path, *programs: str) -> None:
 def test_a_directory_of_something_else_is_no_root(tmp_path: Path) -> None:
     for directory in (tmp_path, tmp_path / "none", Path(__file__)):
         with pytest.raises(FailedPrecondition, match=r"is not a root file system.*debootstrap"):
-            roots.has_engine(directory)
+            rootfs.has_engine(directory)
 
 
 def test_a_root_has_an_engine_with_all_that_it_needs(made: Path) -> None:
-    assert not roots.has_engine(made)
+    assert not rootfs.has_engine(made)
     add(made, "dockerd", "containerd")
     with pytest.raises(FailedPrecondition, match=r"not iptables.*apt-get install iptables"):
-        roots.has_engine(made)
+        rootfs.has_engine(made)
     add(made, "iptables")
-    assert roots.has_engine(made)
+    assert rootfs.has_engine(made)
 
 
 def test_how_tasks_run_follows_what_the_root_has(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hosts, "require", lambda *, engine: None)
 
-    assert ground.runtime_of_hosts("auto", made) == "process"
+    assert backends.runtime_of_hosts("auto", made) == "process"
     with pytest.raises(FailedPrecondition, match="has no Docker Engine"):
-        ground.runtime_of_hosts("docker", made)
+        backends.runtime_of_hosts("docker", made)
     add(made, "dockerd", "containerd", "iptables")
-    assert ground.runtime_of_hosts("auto", made) == "docker"
-    assert ground.runtime_of_hosts("process", made) == "process"
+    assert backends.runtime_of_hosts("auto", made) == "docker"
+    assert backends.runtime_of_hosts("process", made) == "process"
     with pytest.raises(InvalidArgument, match="unknown runtime"):
-        ground.runtime_of_hosts("podman", made)
+        backends.runtime_of_hosts("podman", made)
 
 
 def test_a_root_without_python_is_refused(made: Path) -> None:
     with pytest.raises(FailedPrecondition, match=r"has no Python.*apt-get install python3-venv"):
-        roots.prepare(made)
+        rootfs.prepare(made)
 
 
 @pytest.mark.root
@@ -81,7 +79,7 @@ def test_a_root_whose_python_does_not_do_is_refused(made: Path, program: str, sa
     python.chmod(0o755)
 
     with pytest.raises(FailedPrecondition, match=said):
-        roots.prepare(made)
+        rootfs.prepare(made)
 
 
 def test_a_lab_knows_the_root_of_its_hosts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +94,7 @@ def test_a_lab_knows_the_root_of_its_hosts_again(tmp_path: Path, monkeypatch: py
 
 
 def test_only_hosts_have_a_root(made: Path) -> None:
-    said = CliRunner().invoke(lab, ["up", "--root", str(made)])
+    output = CliRunner().invoke(lab, ["up", "--root", str(made)])
 
-    assert said.exit_code == 2
-    assert "add --hosts" in said.output
+    assert output.exit_code == 2
+    assert "add --hosts" in output.output

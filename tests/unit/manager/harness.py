@@ -19,10 +19,10 @@ from typing import Any, Self, TypeVar
 from swarmlet.api import networks, pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import begin_run, is_job
-from swarmlet.api.taskstate import is_occupying, is_running, is_terminal, is_to_run, is_wanted, is_wanted_up
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running, is_terminal, is_to_run
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.reconcile import Controller, Edit, Key
-from swarmlet.manager.usage import UsageBook
+from swarmlet.manager.usage import UsageCache
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject, T, slot_key
 from swarmlet.store.watch import WatchOverflow
@@ -82,7 +82,7 @@ class Cluster:
         self._stack = ExitStack()
         self._agents_due: dict[str, tuple[tuple[int, int], datetime]] = {}
         self.unreachable: set[str] = set()
-        self.usage = UsageBook()
+        self.usage = UsageCache()
         self.checks: list[Callable[[Cluster], None]] = [check_invariants]
         self.commits = 0
         self.placed: set[str] = set()
@@ -111,7 +111,7 @@ class Cluster:
         return sorted(tasks, key=lambda t: (t.slot, t.node_id, t.created_at.ToNanoseconds()))
 
     def wanted(self, name: str = "web") -> list[pb.Task]:
-        return [t for t in self.tasks(name) if is_wanted_up(t)]
+        return [t for t in self.tasks(name) if is_desired_up(t)]
 
     def running(self, name: str = "web") -> list[pb.Task]:
         return [t for t in self.tasks(name) if is_running(t)]
@@ -295,8 +295,8 @@ class Cluster:
             edits.extend(edit for edit in plan.gradual if edit is not None)
             edits.extend(plan.edits)
             queue.update(dict.fromkeys(plan.others))
-            if plan.look_again is not None:
-                self._timers[controller.name][key] = plan.look_again
+            if plan.requeue is not None:
+                self._timers[controller.name][key] = plan.requeue
         committed = now_or_never(self.store.batch(edits))
         if committed:
             self._committed()
@@ -323,9 +323,9 @@ class Cluster:
                 continue
             state, seconds = step
             known = self._agents_due.get(task.id)
-            situation = (task.status.state, state)
-            if known is None or known[0] != situation:
-                known = self._agents_due[task.id] = (situation, self.now + timedelta(seconds=seconds))
+            context = (task.status.state, state)
+            if known is None or known[0] != context:
+                known = self._agents_due[task.id] = (context, self.now + timedelta(seconds=seconds))
             if known[1] <= self.now:
                 del self._agents_due[task.id]
                 self.report(task, state)
@@ -369,7 +369,7 @@ def check_invariants(cluster: Cluster) -> None:
     by_slot: dict[object, list[pb.Task]] = {}
     by_node: dict[str, list[pb.Task]] = {}
     for task in cluster.view.tasks:
-        if task.desired_state != pb.TASK_STATE_READY and is_wanted(task):
+        if task.desired_state != pb.TASK_STATE_READY and is_desired(task):
             by_slot.setdefault(slot_key(task), []).append(task)
         if is_occupying(task) and not is_promised(task):
             by_node.setdefault(task.node_id, []).append(task)

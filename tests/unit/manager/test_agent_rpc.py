@@ -13,13 +13,13 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
-from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.runtime.base import Execution
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.simulated import SimulatedController
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, FakeAgent, leading, stored
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading, stored
 from tests.unit.manager.dispatcher.wire import NODE, _caller_is_the_node, agent_at, serving
 
 __all__ = ["_caller_is_the_node"]
@@ -59,7 +59,7 @@ class Typewriter:
 
 
 @asynccontextmanager
-async def a_running_task(tmp_path: Path) -> AsyncGenerator[tuple[AgentCalls, Dispatcher, pb.Task], None]:
+async def a_running_task(tmp_path: Path) -> AsyncGenerator[tuple[AgentRpc, Dispatcher, pb.Task], None]:
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=NODE.id)
     store = make_store(NODE, service, task)
@@ -70,12 +70,12 @@ async def a_running_task(tmp_path: Path) -> AsyncGenerator[tuple[AgentCalls, Dis
 
     async with AsyncExitStack() as stack:
         dispatcher = await stack.enter_async_context(leading(store))
-        calls = AgentCalls(dispatcher.sessions, rng=random.Random(1))
+        calls = AgentRpc(dispatcher.sessions, rng=random.Random(1))
         broker = LogBroker(store, dispatcher.sessions, now=lambda: NOW, rng=random.Random(5))
         address = await stack.enter_async_context(serving(dispatcher, broker, calls=calls))
         await stack.enter_async_context(agent_at([address], tmp_path))
         await stored(store, is_running)
-        await stack.enter_async_context(asyncio.timeout(PATIENCE_SECONDS))
+        await stack.enter_async_context(asyncio.timeout(TIMEOUT_SECONDS))
         yield calls, dispatcher, task
 
 
@@ -97,12 +97,12 @@ async def test_a_command_is_talked_to_until_it_ends(tmp_path: Path, monkeypatch:
 
     async with a_running_task(tmp_path) as (calls, _, task):
         request = pb.AgentCall(exec=pb.ExecCall(task_id=task.id))
-        outputs = [answer.exec async for answer in calls.call(NODE.id, request, inputs())]
+        outputs = [response.exec async for response in calls.call(NODE.id, request, inputs())]
         await typewriter.closed.wait()
 
     started = pb.ExecOutput(started=pb.ExecStarted(task_id=task.id, node_id=NODE.id))
-    said = [pb.ExecOutput(stderr=b"hello"), pb.ExecOutput(stderr=b"3x4"), pb.ExecOutput(exit_code=7)]
-    assert outputs == [started, *said]
+    output = [pb.ExecOutput(stderr=b"hello"), pb.ExecOutput(stderr=b"3x4"), pb.ExecOutput(exit_code=7)]
+    assert outputs == [started, *output]
 
 
 async def test_a_command_that_does_not_read_ends_when_its_user_leaves(
@@ -120,8 +120,8 @@ async def test_a_command_that_does_not_read_ends_when_its_user_leaves(
 
     async with a_running_task(tmp_path) as (calls, _, task):
         request = pb.AgentCall(exec=pb.ExecCall(task_id=task.id))
-        async with aclosing(calls.call(NODE.id, request, inputs())) as answers:
-            await anext(answers)
+        async with aclosing(calls.call(NODE.id, request, inputs())) as responses:
+            await anext(responses)
             await asyncio.sleep(0.2)
         await typewriter.closed.wait()
 
@@ -137,8 +137,8 @@ async def test_a_silent_command_ends_when_its_user_leaves(
 
     async with a_running_task(tmp_path) as (calls, _, task):
         request = pb.AgentCall(exec=pb.ExecCall(task_id=task.id))
-        async with aclosing(calls.call(NODE.id, request)) as answers:
-            await anext(answers)
+        async with aclosing(calls.call(NODE.id, request)) as responses:
+            await anext(responses)
         await typewriter.closed.wait()
 
 
@@ -146,10 +146,10 @@ async def test_the_agents_refusal_and_its_numbers_come_back(tmp_path: Path) -> N
     async with a_running_task(tmp_path) as (calls, _, task):
         with pytest.raises(FailedPrecondition, match="task gone is not on the node any more"):
             await anext(calls.call(NODE.id, pb.AgentCall(exec=pb.ExecCall(task_id="gone"))))
-        (answer,) = [a async for a in calls.call(NODE.id, pb.AgentCall(stats=pb.StatsCall()))]
+        (response,) = [a async for a in calls.call(NODE.id, pb.AgentCall(stats=pb.StatsCall()))]
         (usage,) = [a async for a in calls.call(NODE.id, pb.AgentCall(disk_usage=pb.DiskUsageCall()))]
 
-    assert [(each.task_id, each.name) for each in answer.stats.tasks] == [(task.id, "web.1")]
+    assert [(each.task_id, each.name) for each in response.stats.tasks] == [(task.id, "web.1")]
     assert usage.disk_usage.kinds[0].active == 1
 
 
@@ -161,7 +161,7 @@ async def test_a_node_that_is_down_leaves_or_keeps_silent_is_an_error(
     request = pb.AgentCall(stats=pb.StatsCall())
 
     async with leading(store) as dispatcher:
-        calls = AgentCalls(dispatcher.sessions, rng=random.Random(1))
+        calls = AgentRpc(dispatcher.sessions, rng=random.Random(1))
         with pytest.raises(Unavailable, match="it is not available"):
             await anext(calls.call("down", request))
         agent = await FakeAgent(dispatcher, node.id).connect()
@@ -179,17 +179,17 @@ async def test_only_the_node_that_was_asked_may_answer() -> None:
     node = a_node()
     store = make_store(node)
 
-    async def answers(call_id: str) -> AsyncIterator[pb.AgentAnswer]:
+    async def responses(call_id: str) -> AsyncIterator[pb.AgentAnswer]:
         yield pb.AgentAnswer(call_id=call_id, stats=pb.NodeStats())
 
     async with leading(store) as dispatcher:
-        calls = AgentCalls(dispatcher.sessions, rng=random.Random(1))
+        calls = AgentRpc(dispatcher.sessions, rng=random.Random(1))
         agent = await FakeAgent(dispatcher, node.id).connect()
         asking = asyncio.ensure_future(anext(calls.call(node.id, pb.AgentCall(stats=pb.StatsCall()))))
         await agent.until(lambda: bool(agent.calls))
         with pytest.raises(NotFound):
-            await anext(calls.answer("another", answers(agent.calls[0].id)))
+            await anext(calls.answer("another", responses(agent.calls[0].id)))
         assert not asking.done()
-        assert [i async for i in calls.answer(node.id, answers(agent.calls[0].id))] == []
+        assert [i async for i in calls.answer(node.id, responses(agent.calls[0].id))] == []
         assert (await asking).HasField("stats")
         await agent.close()

@@ -18,7 +18,7 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, a_service, a_task, make_store
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, FakeAgent, leading
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading
 
 OPTIONS = pb.LogOptions(stdout=True, tail=-1)
 FOLLOW = pb.LogOptions(stdout=True, tail=-1, follow=True)
@@ -46,7 +46,7 @@ class Reader:
             self.more.set()
 
     async def finished(self) -> None:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await self.done
 
 
@@ -145,7 +145,7 @@ async def test_a_node_that_loses_only_its_connection_for_logs_is_read_to_the_end
 
 
 async def test_a_node_that_leaves_in_between_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RETURN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(sessions, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
@@ -173,7 +173,7 @@ async def test_following_takes_in_new_tasks_and_ends_with_the_service() -> None:
         await store.update(lambda tx: tx.create(task))
         await agent.until(lambda: bool(agent.subscriptions))
         await broker.publish(node.id, _batches(agent, 0, [b"new"]))
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await reader.more.wait()
         assert reader.lines == [b"new"]
         assert not reader.done.done()
@@ -288,7 +288,7 @@ async def test_no_line_is_lost_with_a_node_that_waits_for_a_slow_reader(
             yield pb.LogBatch(subscription_id=subscription_id, lines=[line])
         yield pb.LogBatch(subscription_id=subscription_id, last=True)
 
-    async with leading(store) as dispatcher, asyncio.timeout(PATIENCE_SECONDS):
+    async with leading(store) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
         broker = _broker(store, dispatcher)
         agent = await FakeAgent(dispatcher, node.id).connect()
         responses = broker.service_logs(LogSubject(service_id=service.id), OPTIONS)

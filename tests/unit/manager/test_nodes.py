@@ -141,7 +141,7 @@ async def test_a_node_that_returns_while_its_tasks_are_given_up_keeps_them() -> 
     task = a_task(service, node_id=node.id)
     store = make_store(node, service, task)
     reaper = Reaper()
-    assert reaper.plan(store.view, ("node", node.id), NOW).look_again == NOW + ORPHANED_AFTER
+    assert reaper.plan(store.view, ("node", node.id), NOW).requeue == NOW + ORPHANED_AFTER
     plan = reaper.plan(store.view, ("node", node.id), NOW + ORPHANED_AFTER)
 
     def come_back(tx: Transaction) -> None:

@@ -189,11 +189,11 @@ def test_whatever_happens_slots_come_to_be_as_many_as_replicas_and_updates_end(
         cluster.update_service(image="image:9")
         cluster.run(300)
 
-        wanted = cluster.service().spec.mode.replicated.replicas
-        assert len({t.slot for t in cluster.running()}) == len(cluster.running()) == wanted
+        desired = cluster.service().spec.mode.replicated.replicas
+        assert len({t.slot for t in cluster.running()}) == len(cluster.running()) == desired
         assert set(cluster.images()) <= {"image:9"}
         assert cluster.service().update_status.state in ENDED
-        assert len(cluster.wanted()) == wanted
+        assert len(cluster.wanted()) == desired
         commits = cluster.commits
         cluster.run(600)
         assert cluster.commits == commits, "it does not come to rest"
@@ -296,9 +296,9 @@ def test_no_ingress_port_ever_belongs_to_two_services(
 
     with Cluster(a_node(), seed=seed) as cluster:
         cluster.checks.append(check)
-        for number, asked in enumerate(ports):
+        for number, requested in enumerate(ports):
             service = a_service(f"s{number}")
-            for target, port in enumerate(dict.fromkeys(p or -i for i, p in enumerate(asked))):
+            for target, port in enumerate(dict.fromkeys(p or -i for i, p in enumerate(requested))):
                 service.spec.endpoint_spec.ports.add(target_port=80 + target, published_port=max(port, 0))
             cluster.add(service)
         cluster.run(1)

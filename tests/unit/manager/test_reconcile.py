@@ -16,7 +16,7 @@ from swarmlet.manager import reconcile
 from swarmlet.manager.reconcile import Key, Plan, ReconcileLoop
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.time_slicer import Pacer
+from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.watch import Change
 from tests.builders import a_node, a_service, make_store
 from tests.sim.clock import VirtualLoop, run_virtually
@@ -115,7 +115,7 @@ async def test_a_key_is_looked_at_again_when_its_time_has_come() -> None:
 
     def plan(view: Tables, key: Key, now: datetime) -> Plan:
         times.append(now)
-        return Plan(look_again=due) if now < due else Plan()
+        return Plan(requeue=due) if now < due else Plan()
 
     async with running(make_store(a_service()), Scripted(plan)):
         await until(lambda: len(times) == 2)
@@ -134,7 +134,7 @@ def test_a_key_whose_time_has_come_is_looked_at_however_much_else_changes() -> N
 
         def plan(view: Tables, key: Key, now: datetime) -> Plan:
             is_waiting = key == service.id
-            return Plan(look_again=now + timedelta(seconds=0.1)) if is_waiting else Plan(edits=[change])
+            return Plan(requeue=now + timedelta(seconds=0.1)) if is_waiting else Plan(edits=[change])
 
         store, controller = make_store(service, node), Scripted(plan)
         async with running(store, controller, now=lambda: datetime.fromtimestamp(loop.time(), UTC)):
@@ -152,7 +152,7 @@ async def test_a_clock_that_is_set_back_while_a_key_waits_does_not_hold_it_up() 
 
     def plan(view: Tables, key: Key, now: datetime) -> Plan:
         planned.append(now)
-        return Plan(look_again=now + timedelta(seconds=0.05))
+        return Plan(requeue=now + timedelta(seconds=0.05))
 
     def now() -> datetime:
         return wall_clock() + set_forward
@@ -172,7 +172,7 @@ def test_a_key_is_looked_at_in_time_although_the_machine_was_asleep_meanwhile() 
 
         def plan(view: Tables, key: Key, now: datetime) -> Plan:
             times.append(now)
-            return Plan(look_again=due) if now < due else Plan()
+            return Plan(requeue=due) if now < due else Plan()
 
         def now() -> datetime:
             return datetime.fromtimestamp(loop.time() + asleep_seconds, UTC)
@@ -301,7 +301,7 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
     services = [a_service(f"s{i}") for i in range(5)]
     seen: list[int] = []
     store = make_store(*services)
-    store.pacer = Pacer()
+    store.pacer = TimeSlicer()
 
     async with others_turns() as turns:
 
@@ -319,7 +319,7 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
 async def test_a_look_at_everything_lets_others_have_their_turn() -> None:
     seen: list[int] = []
     store = make_store()
-    store.pacer = Pacer()
+    store.pacer = TimeSlicer()
 
     async with others_turns() as turns:
 

@@ -16,7 +16,7 @@ from swarmlet.manager.dispatcher.validation import NETWORK_REPORT_BYTES_MAX
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, make_store
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, FakeAgent, leading
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading
 
 NETWORKS = ("net-front", "net-ingress")
 
@@ -30,15 +30,15 @@ class Asking:
 
     def __init__(self, collector: ReportCollector) -> None:
         self._collector = collector
-        self._asking = asyncio.create_task(self._ask())
+        self._asking = asyncio.create_task(self._send_request())
         self.reports: dict[str, pb.NodeNetworkReport] = {}
 
-    async def _ask(self) -> None:
+    async def _send_request(self) -> None:
         async for report in self._collector.network_reports(NETWORKS, "service"):
             self.reports[report.node_id] = report
 
     async def done(self) -> dict[str, pb.NodeNetworkReport]:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await self._asking
         return self.reports
 
@@ -55,7 +55,7 @@ async def examined(agent: FakeAgent) -> pb.NetworkExamination:
 async def test_every_node_is_asked_and_those_that_say_nothing_do_not_hide_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reports, "NODE_SECONDS_MAX", 1.0)
+    monkeypatch.setattr(reports, "NODE_TIMEOUT_SECONDS", 1.0)
     nodes = [a_node("a"), a_node("b"), a_node("c", state=pb.NODE_STATE_DOWN)]
     async with leading(store := make_store(*nodes)) as dispatcher:
         collector = a_collector(store, dispatcher)
@@ -71,7 +71,7 @@ async def test_every_node_is_asked_and_those_that_say_nothing_do_not_hide_the_ot
     assert list(examination.network_ids) == list(NETWORKS)
     assert examination.service_id == "service"
     assert found[nodes[0].id].report.balancer == "ipvs"
-    assert [found[node.id].error for node in nodes] == ["", reports.NO_ANSWER, reports.NO_SESSION]
+    assert [found[node.id].error for node in nodes] == ["", reports.NO_RESPONSE, reports.NO_SESSION]
     assert not found[nodes[1].id].HasField("report")
     assert found[nodes[0].id].asked.ToDatetime() == NOW.replace(tzinfo=None)
 
@@ -93,7 +93,7 @@ async def test_a_node_that_loses_its_session_for_a_moment_is_asked_again() -> No
 
 
 async def test_a_node_that_goes_is_not_waited_for_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RETURN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(sessions, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node("a")
     async with leading(store := make_store(node)) as dispatcher:
         agent = await FakeAgent(dispatcher, node.id).connect()

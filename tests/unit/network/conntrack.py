@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import nfct_msg
 
-from swarmlet.network.netlink import conntrack as flows
+from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.rtnetlink import Change, Refusal, decode, encode, nested
 
 CLIENT, CLIENT6 = "192.0.2.7", "2001:db8::7"
@@ -43,8 +43,8 @@ class Conntrack:
     def replaces_the_kernel(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         count = directory / "nf_conntrack_count"
         count.write_text("1")
-        monkeypatch.setattr(flows, "_COUNT", count)
-        monkeypatch.setattr(flows, "RouteSocket", lambda _: self)
+        monkeypatch.setattr(conntrack, "_COUNT", count)
+        monkeypatch.setattr(conntrack, "RouteSocket", lambda _: self)
 
     def __enter__(self) -> Conntrack:
         return self

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import networks, pb
-from swarmlet.network.desired_state import Intended, Reader
+from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.table import EndpointTable
 
 
@@ -47,5 +47,5 @@ def make_table(*services: pb.ServiceEndpoints, ingress: bool = False) -> Endpoin
     return EndpointTable(services, {"n1": make_network(ingress=ingress)}, nodes)
 
 
-def read(table: EndpointTable) -> Intended:
+def read(table: EndpointTable) -> DesiredState:
     return Reader().read(table)

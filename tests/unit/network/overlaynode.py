@@ -14,10 +14,9 @@ import pytest
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotFound
-from swarmlet.network import dataplane as plane
-from swarmlet.network import sandboxes
+from swarmlet.network import dataplane, sandboxes
 from swarmlet.network.balancer.nftables import NftablesBalancer
-from swarmlet.network.dataplane import KernelPlane
+from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.diagnostics import probes
 from swarmlet.network.overlay_spec import Difference, EncryptionKeys, OverlayFailed, OverlaySpec, Repairs
 from swarmlet.network.proxy.server import PortProxy
@@ -104,7 +103,7 @@ class Node:
 
     directory: Path
     overlays: FakeOverlays = field(default_factory=FakeOverlays)
-    planes: list[KernelPlane] = field(default_factory=list)
+    planes: list[KernelDataplane] = field(default_factory=list)
 
     @property
     def state(self) -> Path:
@@ -112,14 +111,14 @@ class Node:
 
     async def plane(
         self,
-        guests_changed: Callable[[], None] = lambda: None,
+        standalone_changed: Callable[[], None] = lambda: None,
         *,
         without_encryption: str = "",
         remembered: EndpointTable | None = None,
-    ) -> KernelPlane:
+    ) -> KernelDataplane:
         for before in self.planes:
             await before.close()
-        found = KernelPlane(
+        found = KernelDataplane(
             node_id="here",
             address=IPv4Address("192.168.0.1"),
             state=self.state,
@@ -128,25 +127,25 @@ class Node:
             rng=random.Random(1),
             overlays=self.overlays,  # type: ignore[arg-type]
             plugins=self.directory / "plugins",
-            guests_changed=guests_changed,
+            standalone_changed=standalone_changed,
             without_encryption=without_encryption,
         )
         await found.start(remembered)
         self.planes.append(found)
         return found
 
-    async def attached(self, plane: KernelPlane) -> None:
+    async def attached(self, plane: KernelDataplane) -> None:
         await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
         await plane.driver.attach("engine1", "e1", ADDRESS, OPTIONS)
 
-    async def join(self, plane: KernelPlane) -> str:
+    async def join(self, plane: KernelDataplane) -> str:
         return await plane.driver.join("e1", self.directory / "sandbox")
 
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    monkeypatch.setattr(plane, "PublishedPorts", FakePorts)
-    monkeypatch.setattr(plane, "REPAIR_SECONDS", 0.05)
+    monkeypatch.setattr(dataplane, "PublishedPorts", FakePorts)
+    monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 0.05)
     # Nobody is there to answer, and raw sockets would need root.
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.01,))
     monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
@@ -183,7 +182,7 @@ class Container(Sandbox):
     async def run(self, work: Callable[[], T]) -> T:
         return await asyncio.to_thread(work)
 
-    def _sync(self, balancer: object, wanted: object, *, verify: bool) -> Mapping[str, int]:
+    def _sync(self, balancer: object, desired: object, *, verify: bool) -> Mapping[str, int]:
         if not self.is_up:
             raise BalancerFailed("no interface")
         return {}
@@ -197,14 +196,14 @@ class Damaged(Container):
 
     is_up = True
 
-    def _sync(self, balancer: object, wanted: object, *, verify: bool) -> Mapping[str, int]:
+    def _sync(self, balancer: object, desired: object, *, verify: bool) -> Mapping[str, int]:
         return {"service": 2, "return_path": 0, "names": 1} if verify else {}
 
     async def called(self) -> Mapping[Address, Traffic]:
         return {IPv4Address("10.0.1.2"): Traffic(connections=2)}
 
 
-async def joined(node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Container]) -> KernelPlane:
+async def joined(node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Container]) -> KernelDataplane:
     """A plane with one such container."""
     monkeypatch.setattr(sandboxes, "Sandbox", kind)
     monkeypatch.setattr(sandboxes, "is_sandbox", lambda path: True)
@@ -217,8 +216,8 @@ async def joined(node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Contain
     return found
 
 
-async def damaged(node: Node, monkeypatch: pytest.MonkeyPatch) -> KernelPlane:
+async def damaged(node: Node, monkeypatch: pytest.MonkeyPatch) -> KernelDataplane:
     """A plane with a damaged container, which repairs nothing by itself."""
-    monkeypatch.setattr(plane, "REPAIR_SECONDS", 1000.0)
+    monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
     monkeypatch.setattr(FakePorts, "repaired", 3)
     return await joined(node, monkeypatch, Damaged)

@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 
 HOST = "127.0.0.1"
-PATIENCE_SECONDS = 15.0
+TIMEOUT_SECONDS = 15.0
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -86,7 +86,7 @@ def a_table(port: int, *endpoints: pb.TaskEndpoint, service_id: str = "web") -> 
 
 async def get(port: int, method: str = "GET", host: str = HOST) -> bytes:
     """One request; the body, or b"" when the connection was cut."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         reader, writer = await asyncio.open_connection(host, port)
         try:
             writer.write(f"{method} / HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -114,6 +114,6 @@ def reset(writer: asyncio.StreamWriter) -> None:
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.network import attachments
-from swarmlet.network.attachments import Attachments, Joined
+from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.util.files import replace_file
 
 LONG_SECONDS = 0.2
@@ -32,11 +32,11 @@ async def test_a_change_that_is_cancelled_does_not_overtake_the_next(
 
     monkeypatch.setattr(attachments, "replace_file", write)
     known = Attachments(tmp_path / "attachments.json")
-    given_up = asyncio.create_task(known.put(Joined("e1", "n1", "10.0.1.8/24")))
+    given_up = asyncio.create_task(known.put(Endpoint("e1", "n1", "10.0.1.8/24")))
     await asyncio.to_thread(writing.wait)
     given_up.cancel()
 
-    await known.put(Joined("e2", "n1", "10.0.1.9/24"))
+    await known.put(Endpoint("e2", "n1", "10.0.1.9/24"))
 
     assert overtaken == [False]
     successor = Attachments(tmp_path / "attachments.json")

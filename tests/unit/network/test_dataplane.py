@@ -28,7 +28,7 @@ async def test_an_examination_tells_what_was_wrong_and_where_and_puts_it_right(
 ) -> None:
     plane = await damaged(node, monkeypatch)
 
-    report = await plane.examine(pb.NetworkExamination(network_ids=["n1"]))
+    report = await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
     assert [(fault.kind, fault.network_id, fault.address) for fault in report.faults] == [
         ("fdb", "n1", ""),
@@ -41,7 +41,7 @@ async def test_an_examination_tells_what_was_wrong_and_where_and_puts_it_right(
 
 
 async def test_an_examination_without_a_table_says_so(node: Node) -> None:
-    report = await (await node.plane()).examine(pb.NetworkExamination(network_ids=["n1"]))
+    report = await (await node.plane()).diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
     assert list(report.errors) == [UNTOLD]
 
@@ -51,6 +51,6 @@ async def test_an_examination_tells_what_the_kernel_refuses(node: Node) -> None:
     await plane.apply(make_table())
     node.overlays.refuses = "no memory for network n1"
 
-    report = await plane.examine(pb.NetworkExamination(network_ids=["n1"]))
+    report = await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
     assert list(report.errors) == ["no memory for network n1"]

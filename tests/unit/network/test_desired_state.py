@@ -6,13 +6,13 @@ import pytest
 
 from swarmlet.api import networks, pb
 from swarmlet.network.desired_state import Reader, mac_of
-from swarmlet.network.dns.names import Addresses, Asker
+from swarmlet.network.dns.names import Addresses, DnsClient
 from swarmlet.network.overlay_spec import OverlayPeer
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.virtual_services import VirtualService
 from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read
 
-ON_N1 = Asker(("n1",))
+ON_N1 = DnsClient(("n1",))
 
 
 def test_containers_of_other_nodes_are_peers_in_every_state() -> None:
@@ -112,16 +112,16 @@ def make_dual_service() -> pb.ServiceEndpoints:
 
 
 def test_a_service_with_both_families_is_balanced_in_each() -> None:
-    intended = read(make_table(make_dual_service()))
+    desired = read(make_table(make_dual_service()))
 
-    four, six = intended.virtual_services({"n1": IPv4Address("10.0.1.9")}, {"n1": IPv6Address("fd00:1::9")})
+    four, six = desired.virtual_services({"n1": IPv4Address("10.0.1.9")}, {"n1": IPv6Address("fd00:1::9")})
 
     assert {str(a) for a in four.active} == {"10.0.1.5", "10.0.1.6"}
     assert six.address == IPv6Address("fd00:1::2")
     assert six.caller == IPv6Address("fd00:1::9")
     assert set(six.active) == {IPv6Address("fd00:1::5"), IPv6Address("fd00:1::6")}
     assert six.draining == (IPv6Address("fd00:1::7"),)
-    assert intended.virtual_services({"n1": IPv4Address("10.0.1.9")}) == [four]
+    assert desired.virtual_services({"n1": IPv4Address("10.0.1.9")}) == [four]
 
 
 def test_both_addresses_of_a_task_are_behind_one_hardware_address() -> None:
@@ -144,19 +144,19 @@ def test_names_have_addresses_of_both_families() -> None:
 
 
 def test_where_ipv6_is_not_balanced_names_lead_to_ipv4_service_addresses() -> None:
-    intended = Reader(without_ipv6=True).read(make_table(make_dual_service()))
+    desired = Reader(without_ipv6=True).read(make_table(make_dual_service()))
 
-    assert intended.names.lookup(ON_N1, "web") == Addresses((IPv4Address("10.0.1.2"),))
+    assert desired.names.lookup(ON_N1, "web") == Addresses((IPv4Address("10.0.1.2"),))
     both = ({"n1": IPv4Address("10.0.1.9")}, {"n1": IPv6Address("fd00:1::9")})
-    assert [service.address.version for service in intended.virtual_services(*both)] == [4]
+    assert [service.address.version for service in desired.virtual_services(*both)] == [4]
 
 
 def test_callers_begin_with_different_backends() -> None:
     service = make_service(*(make_endpoint(f"t{n}", "there", f"10.0.1.{n}") for n in range(10, 14)))
-    intended = read(make_table(service))
+    desired = read(make_table(service))
 
     first = [
-        intended.virtual_services({"n1": IPv4Address(f"10.0.1.{caller}")})[0].active[0]
+        desired.virtual_services({"n1": IPv4Address(f"10.0.1.{caller}")})[0].active[0]
         for caller in range(20, 28)
     ]
 
@@ -192,20 +192,20 @@ def test_a_task_that_has_begun_has_its_names_before_it_is_healthy() -> None:
     service = make_service(make_endpoint("t1", "here", "10.0.1.5"), begun)
     service.stack = "shop"
 
-    intended = read(make_table(service))
+    desired = read(make_table(service))
 
-    table, own = intended.names, IPv4Address("10.0.1.6")
+    table, own = desired.names, IPv4Address("10.0.1.6")
     assert own in table.lookup(ON_N1, "tasks.web").addresses
     assert table.lookup(ON_N1, "web.2.t2") == Addresses((own,))
-    assert table.asker({"n1": own}) == Asker(("n1",), "shop")
-    (balanced,) = intended.virtual_services({"n1": IPv4Address("10.0.1.9")})
+    assert table.dns_client({"n1": own}) == DnsClient(("n1",), "shop")
+    (balanced,) = desired.virtual_services({"n1": IPv4Address("10.0.1.9")})
     assert balanced.active == (IPv4Address("10.0.1.5"),)
 
 
 def test_a_guest_is_called_as_its_container_and_nothing_else() -> None:
-    guest = make_service(make_endpoint("e1", "there", "10.0.1.225"), vip="")
-    guest.service_id, guest.service_name = "guest/there/e1", "probe"
-    names = read(make_table(guest)).names
+    standalone = make_service(make_endpoint("e1", "there", "10.0.1.225"), vip="")
+    standalone.service_id, standalone.service_name = "guest/there/e1", "probe"
+    names = read(make_table(standalone)).names
 
     found = names.lookup(ON_N1, "probe")
     assert found is not None
@@ -222,7 +222,7 @@ def test_without_a_virtual_ip_the_name_leads_to_the_tasks() -> None:
 def test_nothing_has_a_name_on_the_ingress_network() -> None:
     names = read(make_table(make_service(), ingress=True)).names
 
-    assert names.lookup(names.asker({"n1": IPv4Address("10.0.1.9")}), "web") is None
+    assert names.lookup(names.dns_client({"n1": IPv4Address("10.0.1.9")}), "web") is None
 
 
 def test_only_what_changed_is_read_again() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from pyroute2 import IPRoute
 
-from swarmlet.network.attachments import Joined
+from swarmlet.network.attachments import Endpoint
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.netlink.fdb import list_addresses
 from swarmlet.network.netlink.rtnetlink import RouteSocket
@@ -34,7 +34,7 @@ def test_a_container_gets_its_addresses_of_both_families_back() -> None:
         with IPRoute() as kernel:
             kernel.link("add", ifname="swl1", kind="veth", peer={"ifname": "port1"})
         here = f"/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net"
-        joined = Joined("e1", NETWORK, str(OWN), here, address6=str(OWN6))
+        joined = Endpoint("e1", NETWORK, str(OWN), here, address6=str(OWN6))
         lost = {(NETWORK, mac_of(OWN.ip))}
 
         assert asyncio.run(plug_in_again(attach, lost, [joined], host=Path(here))) == 1

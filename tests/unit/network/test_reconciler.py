@@ -13,7 +13,7 @@ from dnslib import DNSRecord
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network import sandboxes
-from swarmlet.network.dataplane import KernelPlane
+from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.virtual_services import BalancerFailed
@@ -105,11 +105,13 @@ async def test_a_container_that_has_begun_keeps_a_table_from_being_taken_up(
         await plane.apply(make_table())
 
 
-def resolved(plane: KernelPlane, name: str) -> list[str]:
+def resolved(plane: KernelDataplane, name: str) -> list[str]:
     """What a container on the network is told now."""
     query = bytes(DNSRecord.question(name).pack())
-    answer = plane._sandboxes._responder.respond(query, {"n1": ADDRESS.ip}, over_tcp=False)
-    return [str(record.rdata) for record in DNSRecord.parse(answer).rr] if isinstance(answer, bytes) else []
+    response = plane._sandboxes._responder.respond(query, {"n1": ADDRESS.ip}, over_tcp=False)
+    return (
+        [str(record.rdata) for record in DNSRecord.parse(response).rr] if isinstance(response, bytes) else []
+    )
 
 
 async def test_a_container_whose_namespace_cannot_be_opened_at_first_has_names_later(
@@ -140,7 +142,7 @@ async def test_names_lead_to_an_address_only_once_it_works(
     class Watched(Container):
         is_up = True
 
-        def _sync(self, balancer: object, wanted: object, *, verify: bool) -> Mapping[str, int]:
+        def _sync(self, balancer: object, desired: object, *, verify: bool) -> Mapping[str, int]:
             found.append(resolved(node.planes[-1], "shop"))
             return {}
 

@@ -13,7 +13,7 @@ import pytest
 from swarmlet.network import sandbox
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
-from swarmlet.network.sandbox import Sandbox, Wanted
+from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from tests.unit.network.overlaynode import Container
 
 NODES = [IPv4Address("10.0.1.201"), IPv4Address("10.0.1.202")]
@@ -52,8 +52,8 @@ async def test_clients_stay_connected_when_their_port_no_longer_preserves_addres
         nameservers=lambda: (),
     )
     await task.open()
-    await task.sync(lambda: Wanted((), IPv4Interface("10.0.1.9/24"), NODES), verify=False)
+    await task.sync(lambda: SandboxSpec((), IPv4Interface("10.0.1.9/24"), NODES), verify=False)
 
-    await task.sync(Wanted, verify=False)
+    await task.sync(SandboxSpec, verify=False)
 
     assert paths.present == NODES

@@ -24,16 +24,16 @@ class Container:
     is_open = True
     path = Path("container")
 
-    def __init__(self, *answers: int | SwarmletError, on: str = "n1") -> None:
-        """`answers`: connections to the one virtual IP that there is."""
+    def __init__(self, *responses: int | SwarmletError, on: str = "n1") -> None:
+        """`responses`: connections to the one virtual IP that there is."""
         self.callers = {on: IPv4Address("10.0.1.9")}
-        self._answers: Iterator[int | SwarmletError] = iter(answers)
+        self._answers: Iterator[int | SwarmletError] = iter(responses)
 
     async def called(self) -> Mapping[Address, Traffic]:
-        answer = next(self._answers)
-        if isinstance(answer, SwarmletError):
-            raise answer
-        return {VIP: Traffic(connections=answer)}
+        response = next(self._answers)
+        if isinstance(response, SwarmletError):
+            raise response
+        return {VIP: Traffic(connections=response)}
 
 
 def table(*names: str) -> EndpointTable:

@@ -13,7 +13,7 @@ from swarmlet.ca.keyring import KeyRing
 from swarmlet.ca.root import RootCA
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.state.keys import ManagerKeys
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.raft.state import DATA
@@ -75,10 +75,10 @@ def a_state_directory(path: Path, lock: pb.ManagerLock | None = None) -> Left:
     service = a_service("web")
     task = a_task(service, node_id="two")
     state = StateDir(path)
-    vault = Vault.create(state, identity, lock)
-    vault.save(identity)
+    keystore = KeyStore.create(state, identity, lock)
+    keystore.save(identity)
     state.save_membership(Membership("one", "cluster", ADDRESS, (ADDRESS, "10.0.0.2:2377")))
-    files = RaftFiles(state.raft, vault.keys.ring)
+    files = RaftFiles(state.raft, keystore.keys.ring)
     bootstrap(files, pb.RaftMember(node_id="one", address=ADDRESS))
     for index, data in enumerate((transaction(cluster, *nodes), transaction(service), transaction(task)), 3):
         files.journal.add(DATA + data, index, 1)

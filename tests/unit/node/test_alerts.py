@@ -16,9 +16,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from swarmlet.api import pb
 from swarmlet.node.metrics import catalogue as c
-from swarmlet.node.metrics.catalogue import Metric, Sheet, all_metrics
+from swarmlet.node.metrics.catalogue import Metric, Samples, all_metrics
 from swarmlet.node.metrics.exposition import exposition
-from swarmlet.node.metrics.managers import tell_cluster
+from swarmlet.node.metrics.managers import collect_cluster
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import leading
@@ -91,19 +91,19 @@ def a_swarm(*, running: int = 2, update: pb.UpdateState.ValueType = pb.UPDATE_ST
 async def test_the_alert_that_fires_says_what_is_wrong(
     objects: Objects, told: Told, alerts: list[str], tmp_path: Path
 ) -> None:
-    sheet = Sheet()
+    sheet = Samples()
     for metric, value in (WELL | told).items():
         sheet.tell(metric, value)
     if objects:
         async with leading(store := make_store(*objects)) as dispatcher:
-            await tell_cluster(sheet, store.view, dispatcher)
+            await collect_cluster(sheet, store.view, dispatcher)
 
     done = fires(sheet, alerts, tmp_path / "test.json")
 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def fires(sheet: Sheet, alerts: list[str], file: Path) -> subprocess.CompletedProcess[str]:
+def fires(sheet: Samples, alerts: list[str], file: Path) -> subprocess.CompletedProcess[str]:
     """Has promtool compare the alerts that fire, when it stays as the sheet says, with these."""
     series = [{"series": name, "values": f"{value}x{MINUTES}"} for name, value in series_of(sheet)]
     about = 'label_join(ALERTS{alertstate="firing"}, "about", "", "hostname", "service")'
@@ -112,17 +112,17 @@ def fires(sheet: Sheet, alerts: list[str], file: Path) -> subprocess.CompletedPr
         name, _, subject = alert.partition(" ")
         labels = f'{{alertname="{name}", about="{subject}"}}' if subject else f'{{alertname="{name}"}}'
         expected.append({"labels": labels, "value": 1})
-    asked = {
+    requested = {
         "expr": f"count by (alertname, about) ({about})",
         "eval_time": f"{MINUTES}m",
         "exp_samples": expected,
     }
-    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [asked]}]
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [requested]}]
     file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
     return subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
 
 
-def series_of(sheet: Sheet) -> Iterator[tuple[str, float]]:
+def series_of(sheet: Samples) -> Iterator[tuple[str, float]]:
     """As Prometheus has them, of one daemon."""
     for family in text_string_to_metric_families(exposition(sheet).decode()):
         for sample in family.samples:

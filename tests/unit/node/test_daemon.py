@@ -233,7 +233,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
         may_go_on.wait()
         done.append("written")
 
-    async def enter(_identity: object, membership: Membership, _vault: object) -> None:
+    async def enter(_identity: object, membership: Membership, _keystore: object) -> None:
         done.append(f"begun with {membership.managers}")
 
     async def stop() -> None:
@@ -247,7 +247,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
             manager=SimpleNamespace(raft=None, store=make_store()),
             membership=Membership("one", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", "10.0.0.2:2377")),
             identity=None,
-            vault=SimpleNamespace(keys=SimpleNamespace(ring=None)),
+            keystore=SimpleNamespace(keys=SimpleNamespace(ring=None)),
             stop=stop,
         ),
     )
@@ -323,7 +323,7 @@ def a_node_that_joins(
     async def done() -> str:
         return ""
 
-    async def enter(identity: Identity, membership: Membership, _vault: object) -> SwarmNode:
+    async def enter(identity: Identity, membership: Membership, _keystore: object) -> SwarmNode:
         entered = SimpleNamespace(
             identity=identity,
             membership=membership,

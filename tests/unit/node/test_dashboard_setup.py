@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.ca.root import RootCA
-from swarmlet.node import dashboard_setup as pages
+from swarmlet.node import dashboard_setup
 from swarmlet.node.config import DaemonConfig
 from tests.builders import a_cluster, make_store
 
@@ -57,7 +57,7 @@ def names_in(chain_pem: bytes, directory: Path) -> set[str]:
 
 async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
     owner = Owner()
-    current = pages._certificates(config, owner, config.dashboard_names)
+    current = dashboard_setup._certificates(config, owner, config.dashboard_names)
     assert (await current()).is_provisional
     assert await current() is await current()
 
@@ -76,28 +76,28 @@ async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConf
     file.write_bytes(certificate + key)
     config = replace(config, dashboard_cert=file)
 
-    dashboard = pages.make_dashboard(config, Owner())
+    dashboard = dashboard_setup.make_dashboard(config, Owner())
 
     assert dashboard._names == ("one", "swarm.example.com", "pages.example.com")
-    assert (await pages._certificates(config, Owner(), ())()).chain_pem == certificate + key
+    assert (await dashboard_setup._certificates(config, Owner(), ())()).chain_pem == certificate + key
 
 
 def test_a_file_that_is_missing_or_no_certificate_keeps_the_daemon_from_starting(
     config: DaemonConfig, tmp_path: Path
 ) -> None:
     (tmp_path / "text").write_text("hello")
-    for name, said in (("none", "cannot read"), ("text", "has no certificate with a server's names")):
-        with pytest.raises(FailedPrecondition, match=said):
-            pages.make_dashboard(replace(config, dashboard_cert=tmp_path / name), Owner())
+    for name, output in (("none", "cannot read"), ("text", "has no certificate with a server's names")):
+        with pytest.raises(FailedPrecondition, match=output):
+            dashboard_setup.make_dashboard(replace(config, dashboard_cert=tmp_path / name), Owner())
 
 
 def test_a_name_that_no_browser_sends_is_refused(config: DaemonConfig) -> None:
     with pytest.raises(InvalidArgument, match="as browsers send it: xn--bcher-kva"):
-        pages.make_dashboard(replace(config, dashboard_names=("bücher.example",)), Owner())
+        dashboard_setup.make_dashboard(replace(config, dashboard_names=("bücher.example",)), Owner())
 
 
 def test_managers_have_a_key_in_common_and_other_nodes_have_none(config: DaemonConfig) -> None:
-    one, two = (pages.make_dashboard(config, Owner(a_manager())) for _ in range(2))
+    one, two = (dashboard_setup.make_dashboard(config, Owner(a_manager())) for _ in range(2))
 
     assert one._shared_key() == two._shared_key() != b""
-    assert pages.make_dashboard(config, Owner())._shared_key() == b""
+    assert dashboard_setup.make_dashboard(config, Owner())._shared_key() == b""

@@ -1,4 +1,4 @@
-"""How a daemon hands DNS over to its deputy."""
+"""How a daemon hands DNS over to its DNS fallback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmlet.node import dns_fallback as deputy
+from swarmlet.node import dns_fallback
 
 MANY = 1100
 
@@ -29,13 +29,13 @@ def test_a_daemon_with_many_open_files_waits_until_its_deputy_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reading, answering = os.pipe()
-    said = os.fdopen(fcntl.fcntl(reading, fcntl.F_DUPFD_CLOEXEC, MANY), "rb")
+    output = os.fdopen(fcntl.fcntl(reading, fcntl.F_DUPFD_CLOEXEC, MANY), "rb")
     os.close(reading)
-    asked = SimpleNamespace(close=lambda: os.close(answering))
-    process = SimpleNamespace(stdin=asked, stdout=said, returncode=None)
-    monkeypatch.setattr(deputy.subprocess, "Popen", lambda *_, **__: process)
+    requested = SimpleNamespace(close=lambda: os.close(answering))
+    process = SimpleNamespace(stdin=requested, stdout=output, returncode=None)
+    monkeypatch.setattr(dns_fallback.subprocess, "Popen", lambda *_, **__: process)
 
-    deputy.Deputy(tmp_path / "attachments.json", tmp_path / "endpoints").take_over()
+    dns_fallback.DnsFallback(tmp_path / "attachments.json", tmp_path / "endpoints").take_over()
 
-    assert said.closed
+    assert output.closed
     assert process.returncode == 0

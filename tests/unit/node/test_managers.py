@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from swarmlet.api import pb
-from swarmlet.node.membership import ManagerKeeper
+from swarmlet.node.membership import MembershipReconciler
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
 from tests.builders import make_store
@@ -24,7 +24,7 @@ async def test_a_demoted_manager_keeps_its_vote_until_the_others_are_back(tmp_pa
         await group.stop(lost)
         await eventually(lambda: lost not in leader.node.reachable())
         store = make_store(*(pb.Node(id=i, spec=pb.NodeSpec(role=role)) for i, role in roles.items()))
-        keeper = ManagerKeeper(store, leader.node)
+        keeper = MembershipReconciler(store, leader.node)
         keeping = asyncio.create_task(keeper.run())
 
         def voters() -> set[str]:
@@ -68,7 +68,7 @@ async def test_a_node_that_is_promoted_again_while_another_is_removed_keeps_its_
     store = make_store(*(pb.Node(id=i, spec=pb.NodeSpec(role=role)) for i, role in roles.items()))
     raft = Removing(store, promoted="c")
 
-    await ManagerKeeper(store, cast(RaftNode, raft))._remove_demoted()
+    await MembershipReconciler(store, cast(RaftNode, raft))._remove_demoted()
 
     assert raft.removed == ["b"]
 

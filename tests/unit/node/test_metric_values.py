@@ -16,10 +16,10 @@ from swarmlet.network.traffic import AtAddress, Traffic
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics import values
-from swarmlet.node.metrics.catalogue import Metric, Sheet, all_metrics
+from swarmlet.node.metrics.catalogue import Metric, Samples, all_metrics
 from swarmlet.node.metrics.exposition import exposition
-from swarmlet.node.metrics.managers import tell_cluster
-from swarmlet.node.metrics.values import tell_network, tell_tasks, tell_traffic
+from swarmlet.node.metrics.managers import collect_cluster
+from swarmlet.node.metrics.values import collect_network, collect_tasks, collect_traffic
 from swarmlet.node.networks import NodeNetwork
 from swarmlet.runtime.base import Usage
 from swarmlet.store.store import Store
@@ -28,25 +28,25 @@ from tests.builders import a_job, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import leading
 
 
-async def told(store: Store) -> Sheet:
-    sheet = Sheet()
+async def told(store: Store) -> Samples:
+    samples = Samples()
     async with leading(store) as dispatcher:
-        await tell_cluster(sheet, store.view, dispatcher)
-    return sheet
+        await collect_cluster(samples, store.view, dispatcher)
+    return samples
 
 
-def by_label(sheet: Sheet, metric: Metric) -> Mapping[str, float | Histogram]:
+def by_label(samples: Samples, metric: Metric) -> Mapping[str, float | Histogram]:
     """Without what is zero."""
-    return {" ".join(labels): value for labels, value in sheet.values[metric].items() if value}
+    return {" ".join(labels): value for labels, value in samples.values[metric].items() if value}
 
 
 async def test_a_service_tells_what_it_has_and_should_have() -> None:
     web = a_service("web", replicas=3)
-    sheet = await told(make_store(web, a_task(web, 1), a_task(web, 2, pb.TASK_STATE_PENDING)))
+    samples = await told(make_store(web, a_task(web, 1), a_task(web, 2, pb.TASK_STATE_PENDING)))
 
-    assert by_label(sheet, c.SERVICE_DESIRED) == {"web": 3}
-    assert by_label(sheet, c.SERVICE_RUNNING) == {"web": 1}
-    assert by_label(sheet, c.TASKS) == {"running": 1, "pending": 1}
+    assert by_label(samples, c.SERVICE_DESIRED) == {"web": 3}
+    assert by_label(samples, c.SERVICE_RUNNING) == {"web": 1}
+    assert by_label(samples, c.TASKS) == {"running": 1, "pending": 1}
 
 
 async def test_of_a_job_that_is_done_nothing_is_missing() -> None:
@@ -54,18 +54,18 @@ async def test_of_a_job_that_is_done_nothing_is_missing() -> None:
     done = a_task(job, 1, pb.TASK_STATE_COMPLETE, pb.TASK_STATE_COMPLETE)
     done.job_iteration.index = job.job_status.job_iteration.index
 
-    sheet = await told(make_store(job, done))
+    samples = await told(make_store(job, done))
 
-    assert by_label(sheet, c.SERVICE_DESIRED) == {}
+    assert by_label(samples, c.SERVICE_DESIRED) == {}
 
 
 async def test_a_paused_rollout_is_told_by_its_services_name() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_ROLLBACK_PAUSED
 
-    sheet = await told(make_store(web, a_service("quiet")))
+    samples = await told(make_store(web, a_service("quiet")))
 
-    assert by_label(sheet, c.SERVICE_UPDATE) == {"web rollback_paused": 1}
+    assert by_label(samples, c.SERVICE_UPDATE) == {"web rollback_paused": 1}
 
 
 async def test_tasks_that_wait_are_counted_by_why() -> None:
@@ -73,17 +73,17 @@ async def test_tasks_that_wait_are_counted_by_why() -> None:
     waiting = [a_task(web, n, pb.TASK_STATE_PENDING) for n in range(1, 4)]
     waiting[0].status.err, waiting[0].status.pending_reason = "no suitable node", "resources"
 
-    sheet = await told(make_store(web, *waiting))
+    samples = await told(make_store(web, *waiting))
 
-    assert by_label(sheet, c.TASKS_PENDING) == {"not_yet": 2, "resources": 1}
+    assert by_label(samples, c.TASKS_PENDING) == {"not_yet": 2, "resources": 1}
 
 
 async def test_a_node_that_is_down_is_told_by_its_name() -> None:
     lost = a_node("lost", id="n1", state=pb.NODE_STATE_DOWN)
 
-    sheet = await told(make_store(lost, a_node("here", id="n2")))
+    samples = await told(make_store(lost, a_node("here", id="n2")))
 
-    assert sheet.values[c.NODE_UP] == {("n1", "lost"): False, ("n2", "here"): True}
+    assert samples.values[c.NODE_UP] == {("n1", "lost"): False, ("n2", "here"): True}
 
 
 class Repaired:
@@ -92,15 +92,15 @@ class Repaired:
     def repairs(self) -> Mapping[str, int]:
         return Counter(fdb=3)
 
-    def figures(self) -> tuple[Counts, Histogram]:
+    def metrics(self) -> tuple[Counts, Histogram]:
         return Counts(answered=5, failed=1), Histogram()
 
 
 def test_repairs_are_counted_by_kind_from_zero_on() -> None:
-    sheet = Sheet()
-    tell_network(sheet, cast(NodeNetwork, Repaired()))
+    samples = Samples()
+    collect_network(samples, cast(NodeNetwork, Repaired()))
 
-    text = exposition(sheet).decode()
+    text = exposition(samples).decode()
 
     assert 'swarmlet_network_repairs_total{kind="fdb"} 3.0' in text
     assert 'swarmlet_network_repairs_total{kind="service"} 0.0' in text
@@ -110,14 +110,14 @@ def test_repairs_are_counted_by_kind_from_zero_on() -> None:
 class Publishing:
     """A node's networks."""
 
-    def __init__(self, *answers: Mapping[tuple[str, str], Traffic] | SwarmletError) -> None:
-        self._answers = iter(answers)
+    def __init__(self, *responses: Mapping[tuple[str, str], Traffic] | SwarmletError) -> None:
+        self._answers = iter(responses)
 
     async def traffic(self) -> Mapping[tuple[str, str], Traffic]:
-        answer = next(self._answers)
-        if isinstance(answer, SwarmletError):
-            raise answer
-        return answer
+        response = next(self._answers)
+        if isinstance(response, SwarmletError):
+            raise response
+        return response
 
 
 async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers() -> None:
@@ -126,9 +126,9 @@ async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers()
         AtAddress("web", "front"): Traffic(10, 20, 30, 40, 50),
     }
     network = Publishing(counted_there, BalancerFailed("no answer"))
-    sheets = Sheet(), Sheet()
-    for sheet in sheets:
-        await tell_traffic(sheet, cast(NodeNetwork, network))
+    sheets = Samples(), Samples()
+    for samples in sheets:
+        await collect_traffic(samples, cast(NodeNetwork, network))
 
     counted = {metric.name: value for metric, value in sheets[0].values.items()}
     assert counted == {
@@ -146,40 +146,40 @@ async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers()
 
 
 async def test_tasks_are_told_by_their_service_and_name() -> None:
-    web, sheet = a_service("web"), Sheet()
+    web, samples = a_service("web"), Samples()
 
     async def usages() -> list[tuple[pb.Task, Usage]]:
         return [(a_task(web, 2, id="t1"), Usage(1.5, 100, 200, 1, received_bytes=7))]
 
-    await tell_tasks(sheet, usages)
+    await collect_tasks(samples, usages)
 
-    assert sheet.values[c.TASK_CPU] == {("web", "web.2", "t1"): 1.5}
-    assert sheet.values[c.TASK_RECEIVED] == {("web", "web.2", "t1"): 7}
+    assert samples.values[c.TASK_CPU] == {("web", "web.2", "t1"): 1.5}
+    assert samples.values[c.TASK_RECEIVED] == {("web", "web.2", "t1"): 7}
 
 
 async def test_an_engine_that_hangs_does_not_keep_the_rest_from_being_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(values, "MEASURING_SECONDS_MAX", 0.01)
-    sheet = Sheet()
+    monkeypatch.setattr(values, "MEASURING_TIMEOUT_SECONDS", 0.01)
+    samples = Samples()
 
     async def usages() -> list[tuple[pb.Task, Usage]]:
         await asyncio.Event().wait()
         return []
 
-    await tell_tasks(sheet, usages)
+    await collect_tasks(samples, usages)
 
-    assert not sheet.values
+    assert not samples.values
 
 
 def test_a_histogram_is_shown_as_prometheus_counts_it() -> None:
     sizes = Histogram((1.0, 10.0))
     for value in (1, 2, 3, 50):
         sizes.observe(value)
-    sheet = Sheet()
-    sheet.tell(c.STATUS_BATCH, sizes)
+    samples = Samples()
+    samples.tell(c.STATUS_BATCH, sizes)
 
-    lines = exposition(sheet).decode().splitlines()
+    lines = exposition(samples).decode().splitlines()
 
     assert [line.partition("_tasks")[2] for line in lines if line.startswith(c.STATUS_BATCH.name)] == [
         '_bucket{le="1.0"} 1.0',

@@ -40,18 +40,18 @@ def address() -> str:
 
 
 async def fetched(url: str) -> tuple[int, str]:
-    async with aiohttp.ClientSession() as session, session.get(url) as answer:
-        return answer.status, await answer.text()
+    async with aiohttp.ClientSession() as session, session.get(url) as response:
+        return response.status, await response.text()
 
 
 async def test_a_daemon_without_a_swarm_tells_of_itself(address: str) -> None:
     async with serving_metrics(address, Shown()):
-        status, said = await fetched(f"http://{address}/metrics")
+        status, output = await fetched(f"http://{address}/metrics")
 
     assert status == 200
-    assert f'swarmlet_build_info{{version="{__version__}"}} 1.0' in said
-    assert "swarmlet_state_disk_free_bytes " in said
-    assert "process_resident_memory_bytes" in said
+    assert f'swarmlet_build_info{{version="{__version__}"}} 1.0' in output
+    assert "swarmlet_state_disk_free_bytes " in output
+    assert "process_resident_memory_bytes" in output
 
 
 async def test_health_is_what_the_daemon_says_of_itself(address: str) -> None:
@@ -82,9 +82,9 @@ async def test_ready_is_who_is_in_touch_with_a_leader(address: str) -> None:
 async def test_a_locked_manager_says_what_it_waits_for(address: str) -> None:
     daemon = Shown(pb.SwarmInfoResponse(local_node_state=pb.LOCAL_NODE_STATE_LOCKED))
     async with serving_metrics(address, daemon):
-        status, said = await fetched(f"http://{address}/readyz")
+        status, output = await fetched(f"http://{address}/readyz")
 
-    assert (status, said) == (503, 'this manager is locked: run "swarmlet swarm unlock"\n')
+    assert (status, output) == (503, 'this manager is locked: run "swarmlet swarm unlock"\n')
 
 
 async def test_nothing_is_served_unless_asked_for() -> None:

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from swarmlet.node.metrics.catalogue import Kind, Metric, all_metrics
-from tools import metrics_table as metricstable
+from tools import metrics_table
 
 MONITORING = Path(__file__).parents[3] / "packaging" / "monitoring"
 DASHBOARDS = sorted((MONITORING / "dashboards").glob("*.json"))
@@ -40,26 +40,28 @@ def expressions(dashboard: Path) -> list[str]:
 
 
 def test_the_page_has_every_metric() -> None:
-    assert metricstable.DOCUMENT.read_text() == metricstable.document(), "run: python -m tools.metrics_table"
+    assert metrics_table.DOCUMENT.read_text() == metrics_table.document(), (
+        "run: python -m tools.metrics_table"
+    )
 
 
 def test_the_page_has_every_alert() -> None:
-    page = metricstable.DOCUMENT.read_text()
+    page = metrics_table.DOCUMENT.read_text()
 
     assert set(re.findall(r"^\| `(Swarmlet\w+)`", page, re.MULTILINE)) == {rule["alert"] for rule in RULES}
 
 
 @pytest.mark.parametrize("dashboard", DASHBOARDS, ids=lambda path: path.stem)
 def test_a_dashboard_asks_for_metrics_that_there_are(dashboard: Path) -> None:
-    asked = set[str]().union(*map(asked_for, expressions(dashboard)))
+    requested = set[str]().union(*map(asked_for, expressions(dashboard)))
 
-    assert asked and asked <= SERIES
+    assert requested and requested <= SERIES
 
 
 def test_every_metric_is_on_a_dashboard() -> None:
-    asked = set[str]().union(*(asked_for(e) for dashboard in DASHBOARDS for e in expressions(dashboard)))
+    requested = set[str]().union(*(asked_for(e) for dashboard in DASHBOARDS for e in expressions(dashboard)))
 
-    assert [m.name for m in all_metrics() if not series_of(m) & asked] == []
+    assert [m.name for m in all_metrics() if not series_of(m) & requested] == []
 
 
 def test_alerts_are_about_metrics_that_there_are() -> None:
@@ -85,9 +87,9 @@ def test_promtool_finds_nothing_wrong(words: tuple[str, ...]) -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)")
 def test_every_expression_of_a_dashboard_can_be_evaluated(tmp_path: Path) -> None:
     queries = [query for dashboard in DASHBOARDS for query in expressions(dashboard)]
-    asked = [query for query in queries if not query.startswith(("label_", "prom"))]
+    requested = [query for query in queries if not query.startswith(("label_", "prom"))]
     rules = [
-        {"record": f"asked:{n}", "expr": e.replace("$__rate_interval", "1m")} for n, e in enumerate(asked)
+        {"record": f"asked:{n}", "expr": e.replace("$__rate_interval", "1m")} for n, e in enumerate(requested)
     ]
     file = tmp_path / "rules.json"
     file.write_text(json.dumps({"groups": [{"name": "dashboards", "rules": rules}]}))

@@ -12,7 +12,7 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.dns_fallback import Deputy
+from swarmlet.node.dns_fallback import DnsFallback
 from swarmlet.node.networks import NodeNetwork, require_balancer
 from swarmlet.node.openfiles import OPEN_FILES
 from tests.freeport import free_port
@@ -44,8 +44,8 @@ def a_network(directory: Path) -> NodeNetwork:
         node_address=HOST,
         state=directory / "attachments.json",
         remembered=lambda: None,
-        deputy=Deputy(directory / "attachments.json", directory / "endpoints"),
-        guests_changed=lambda: None,
+        dns_fallback=DnsFallback(directory / "attachments.json", directory / "endpoints"),
+        standalone_changed=lambda: None,
     )
 
 
@@ -66,13 +66,13 @@ async def test_a_worker_without_an_engine_may_have_thousands_of_connections_too(
 async def test_a_port_is_published_though_the_manager_that_told_of_it_is_lost(tmp_path: Path) -> None:
     network = a_network(tmp_path)
     server, port = await Server("web").start(), free_port()
-    told = asyncio.create_task(network.apply(a_table(port, server.endpoint())))
+    reported = asyncio.create_task(network.apply(a_table(port, server.endpoint())))
     await asyncio.sleep(0)
 
-    told.cancel()
+    reported.cancel()
 
     with pytest.raises(asyncio.CancelledError):
-        await told
+        await reported
     await eventually(lambda: is_open(port))
     assert await get(port) == b"web"
     await network.close()

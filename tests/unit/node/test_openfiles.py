@@ -26,9 +26,9 @@ def test_as_many_as_needed_are_allowed_and_none_fewer(
 ) -> None:
     limits = before
 
-    def set_limits(_: int, wanted: tuple[int, int]) -> None:
+    def set_limits(_: int, desired: tuple[int, int]) -> None:
         nonlocal limits
-        limits = wanted
+        limits = desired
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
     monkeypatch.setattr(resource, "setrlimit", set_limits)

@@ -41,9 +41,9 @@ class Node:
         self.has_manager = True
         self.starts.append("manager")
 
-    def tell(self, wanted: pb.NodeRole.ValueType) -> None:
-        self.wanted = wanted
-        self.follower.wants(wanted)
+    def tell(self, desired: pb.NodeRole.ValueType) -> None:
+        self.wanted = desired
+        self.follower.wants(desired)
 
 
 async def settled() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.agent.task_store import FileJournal
+from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node import runtimes
@@ -129,7 +129,7 @@ def test_node_of_a_version_that_kept_nothing_goes_on_as_it_ran(
 ) -> None:
     if runtime == "process":
         install_engine(tmp_path)
-    journal = FileJournal(state.worker / "tasks")
+    journal = FileTaskStore(state.worker / "tasks")
     for task_id, has_ended in (("before", True), ("now", False)):
         task = pb.Task(id=task_id)
         task.status.state = pb.TASK_STATE_SHUTDOWN if has_ended else pb.TASK_STATE_RUNNING

@@ -17,7 +17,7 @@ from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.node import swarm
 from swarmlet.node.manager import Manager
 from swarmlet.node.state.directory import StateDir
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.swarm import RoleFollower, SwarmNode
 from tests.unit.node.statedirs import a_state_directory
 
@@ -26,18 +26,18 @@ async def test_a_manager_asks_to_be_let_in_until_it_is_whatever_its_log_says_of_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(swarm, "RETRY_SECONDS", 0)
-    answers = [Unavailable("it could not be brought up to date"), None]
+    responses = [Unavailable("it could not be brought up to date"), None]
     manager = cast(Manager, SimpleNamespace(is_member=False))
 
     async def try_join(_: Manager) -> None:
         manager.is_member = True  # type: ignore[misc]
-        if (answer := answers.pop(0)) is not None:
-            raise answer
+        if (response := responses.pop(0)) is not None:
+            raise response
 
     node = cast(SwarmNode, SimpleNamespace(manager=manager, _try_join=try_join))
     await SwarmNode._join_group(node, manager)
 
-    assert answers == []
+    assert responses == []
 
 
 async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +54,7 @@ async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch
             done.append("stopped")
 
     monkeypatch.setattr("swarmlet.node.manager.Manager", TakenPorts)
-    parts = ("_config", "_state", "vault", "identity", "_now", "_rng")
+    parts = ("_config", "_state", "keystore", "identity", "_now", "_rng")
     node = SimpleNamespace(
         manager=None, membership=SimpleNamespace(advertise_addr=""), **dict.fromkeys(parts)
     )
@@ -89,7 +89,7 @@ async def test_a_manager_that_leaves_does_not_join_again_while_its_tasks_end(
     node = SimpleNamespace(
         manager=manager,
         membership=SimpleNamespace(managers=()),
-        vault=SimpleNamespace(end_manager=lambda *, keep_aside: None),
+        keystore=SimpleNamespace(end_manager=lambda *, keep_aside: None),
         _keeper=SimpleNamespace(any_manager=None),
         _role=role,
         _tasks={asyncio.create_task(role.run(), name="role")},
@@ -140,7 +140,7 @@ async def test_an_old_log_is_moved_aside_when_there_is_room(
     monkeypatch.setattr(swarm, "RETRY_SECONDS", 0)
     a_state_directory(tmp_path)
     state = StateDir(tmp_path)
-    vault, _ = Vault.open(state, "one")
+    keystore, _ = KeyStore.open(state, "one")
     log = (state.raft / "journal").read_bytes()
     sync, calls = os.fsync, itertools.count(1)
 
@@ -154,13 +154,13 @@ async def test_an_old_log_is_moved_aside_when_there_is_room(
 
     raft = SimpleNamespace(core=SimpleNamespace(was_superseded=True))
     manager = cast(Manager, SimpleNamespace(run=done, stop=done, raft=raft))
-    told: list[str] = []
-    role = SimpleNamespace(changing=asyncio.Lock(), manager_ended=lambda: told.append("ended"))
+    reported: list[str] = []
+    role = SimpleNamespace(changing=asyncio.Lock(), manager_ended=lambda: reported.append("ended"))
     monkeypatch.setattr(os, "fsync", sync_unless_full)
 
-    await SwarmNode._run_manager(cast(SwarmNode, SimpleNamespace(vault=vault, _role=role)), manager)
+    await SwarmNode._run_manager(cast(SwarmNode, SimpleNamespace(keystore=keystore, _role=role)), manager)
 
-    assert told == ["ended"]
+    assert reported == ["ended"]
     assert not state.raft.exists()
     assert (tmp_path / "raft.before" / "journal").read_bytes() == log
     assert (tmp_path / "raft.before" / "keys").exists()

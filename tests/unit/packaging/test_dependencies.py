@@ -38,11 +38,11 @@ def test_lock_file_has_an_allowed_version_of_every_dependency():
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     locked = [Requirement(line) for line in lines if not line.startswith("#")]
 
-    for wanted in DEVELOPING:
+    for desired in DEVELOPING:
         versions = [
             spec.version
             for each in locked
-            if each.name == canonicalize_name(wanted.name)
+            if each.name == canonicalize_name(desired.name)
             for spec in each.specifier
         ]
-        assert versions and all(version in wanted.specifier for version in versions), wanted
+        assert versions and all(version in desired.specifier for version in versions), desired

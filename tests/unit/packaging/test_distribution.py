@@ -28,12 +28,12 @@ def test_program_runs_from_a_wheel_that_was_built_from_the_source_distribution(t
     program = tmp_path / "installed" / "bin" / "swarmlet"
     installed = {**os.environ, "PYTHONPATH": str(tmp_path / "installed")}
     where = "import swarmlet.api.v1.objects_pb2 as found; print(found.__file__)"
-    said = subprocess.run([program, "--version"], env=installed, capture_output=True, text=True, check=True)
+    output = subprocess.run([program, "--version"], env=installed, capture_output=True, text=True, check=True)
     used = subprocess.run(
         [sys.executable, "-c", where], cwd=tmp_path, env=installed, capture_output=True, text=True, check=True
     )
 
-    assert said.stdout == f"Swarmlet version {swarmlet.__version__}\n"
+    assert output.stdout == f"Swarmlet version {swarmlet.__version__}\n"
     assert Path(used.stdout).is_relative_to(tmp_path)
     assert (tmp_path / "installed" / "swarmlet" / "py.typed").exists()
     assert not (tmp_path / "installed" / "tests").exists()

@@ -36,11 +36,11 @@ def test_ansible_shows_results_as_people_read_them(tmp_path: Path) -> None:
     environment = {**os.environ, "ANSIBLE_CONFIG": str(ROOT / "ansible" / "ansible.cfg")}
     program = Path(sys.executable).with_name("ansible-playbook")
 
-    said = subprocess.check_output(
+    output = subprocess.check_output(
         [program, "-i", "localhost,", tmp_path / "play.yml"], env=environment, text=True
     )
 
-    assert "    msg:\n    - a\n    - b\n" in said
+    assert "    msg:\n    - a\n    - b\n" in output
 
 
 @needs_systemd

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.cli.commandtree import described_commands
+from swarmlet.cli.commandtree import command_infos
 from swarmlet.node.metrics.catalogue import all_metrics
 from tests.released import DIRECTORY
 
@@ -14,8 +14,7 @@ def lists(name):
 @lists("commands.txt")
 def test_every_released_command_has_its_flags(file):
     current = {
-        command.path: {name for flag in command.flags for name in flag.names}
-        for command in described_commands()
+        command.path: {name for flag in command.flags for name in flag.names} for command in command_infos()
     }
 
     for line in file.read_text().splitlines():

@@ -19,7 +19,7 @@ from swarmlet.raft.transport import Connect, PeerStreams, StreamTransport
 from swarmlet.transport.addresses import split_address
 from tests.restoring import Whole
 
-WAIT_SECONDS_MAX = 20.0
+WAIT_TIMEOUT_SECONDS = 20.0
 
 SETTINGS = RaftSettings(heartbeat_seconds=0.1, election_seconds_min=1.0, election_seconds_max=2.0)
 """All managers share a process and a disk, for which they may have to wait longer than for each other."""
@@ -145,10 +145,10 @@ def address_of(server: asyncio.Server) -> str:
 
 def connector(name: str) -> Connect:
     async def connect(_peer: str, address: str, protocol: Callable[[], asyncio.Protocol]) -> None:
-        def said() -> asyncio.Protocol:
+        def output() -> asyncio.Protocol:
             return _Saying(name, protocol())
 
-        await asyncio.get_running_loop().create_connection(said, *split_address(address))
+        await asyncio.get_running_loop().create_connection(output, *split_address(address))
 
     return connect
 
@@ -274,6 +274,6 @@ async def managers(
 
 
 async def eventually(what: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not what():  # noqa: ASYNC110 - there is no event for what a test looks at
             await asyncio.sleep(0.02)

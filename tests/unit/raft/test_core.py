@@ -53,12 +53,12 @@ def test_a_learner_is_brought_up_to_date_and_does_not_count(joining: Group) -> N
     joining.core("a").add_learner(member("d"))
     joining.talk("ad")
 
-    told = joining.propose("a", b"1")
+    reported = joining.propose("a", b"1")
     joining.talk("ad")
 
     assert joining.core("a").learner_is_current("d")
     assert joining.players["d"].log() == [b"1"]
-    assert told.times == 0
+    assert reported.times == 0
 
 
 def test_what_a_learner_confirmed_is_forgotten_with_the_leadership(joining: Group) -> None:
@@ -89,11 +89,11 @@ def test_a_learner_counts_from_nothing_when_the_leader_changed_in_between(joinin
     joining.core("a").add_learner(member("d"))
     joining.change("a", ADD, "d")
     joining.talk("abc")
-    told = joining.propose("a", b"1")
+    reported = joining.propose("a", b"1")
     joining.talk("ab")
 
     assert "d" in joining.core("a").members
-    assert not told.acknowledged, "two of four have it"
+    assert not reported.acknowledged, "two of four have it"
 
 
 def test_a_learner_without_members_can_answer_its_leader(joining: Group) -> None:
@@ -273,10 +273,10 @@ def test_a_leader_without_a_committed_entry_of_its_term_changes_no_membership(gr
     group.talk("abc")
     group.elect("b", "c", until_committed=False)
 
-    told = group.change("b", REMOVE, "a")
+    reported = group.change("b", REMOVE, "a")
     group.players["b"].round()
 
-    assert told.outcome is not None
+    assert reported.outcome is not None
 
 
 def test_a_membership_change_is_undone_with_its_entry(group: Group) -> None:
@@ -491,7 +491,7 @@ def test_a_follower_that_lost_what_it_had_confirmed_is_repaired(group: Group) ->
 def test_an_entry_counts_for_the_leader_only_when_it_is_on_its_disk(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
-    told = group.propose("a", b"1")
+    reported = group.propose("a", b"1")
     leader_ = group.players["a"]
 
     leader_.core.take_proposals(leader_.proposals)
@@ -500,10 +500,10 @@ def test_an_entry_counts_for_the_leader_only_when_it_is_on_its_disk(group: Group
     for data in group.posted["b", "a"]:
         group.receive("b", "a", data)
 
-    assert told.times == 0, "only advance, after the sync, answers"
+    assert reported.times == 0, "only advance, after the sync, answers"
     leader_.files.journal.sync()
     leader_.core.advance()
-    assert told.acknowledged
+    assert reported.acknowledged
 
 
 def test_a_leader_that_hears_no_majority_steps_down(group: Group) -> None:
@@ -519,26 +519,26 @@ def test_a_leader_that_hears_no_majority_steps_down(group: Group) -> None:
 def test_a_caller_is_told_that_the_outcome_is_unknown_when_the_leadership_is_lost(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
-    told = group.propose("a", b"1")
+    reported = group.propose("a", b"1")
     group.players["a"].round()
 
     group.pass_time(5)
     group.players["a"].round()
 
-    assert told.times == 1
-    assert told.outcome is not None
-    assert told.outcome.value == "unknown"
+    assert reported.times == 1
+    assert reported.outcome is not None
+    assert reported.outcome.value == "unknown"
 
 
 def test_a_failing_entry_is_answered_with_its_exception_and_stops_nobody(group: Group) -> None:
     group.elect("a", "bc")
     boom = group.propose("a", b"boom")
-    told = group.propose("a", b"1")
+    reported = group.propose("a", b"1")
 
     group.talk("abc")
 
     assert isinstance(boom.result, KeyError)
-    assert told.acknowledged
+    assert reported.acknowledged
     assert {tuple(p.machine.operations) for p in group.players.values()} == {(b"1",)}
 
 
@@ -548,11 +548,11 @@ def test_a_single_manager_leads_and_commits_alone() -> None:
         for _ in range(4):
             group.players["a"].round()
 
-        told = group.propose("a", b"1")
+        reported = group.propose("a", b"1")
         for _ in range(3):
             group.players["a"].round()
 
-        assert told.acknowledged
+        assert reported.acknowledged
 
 
 def test_a_restarted_manager_applies_what_it_knew_to_be_committed() -> None:

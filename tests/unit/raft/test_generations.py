@@ -119,10 +119,10 @@ def test_a_new_manager_that_is_still_reading_the_old_log_is_a_full_learner(rebor
 
     reborn.core("a").add_learner(pb.RaftMember(node_id="d", address="d"))
     reborn.talk("ad")
-    told = reborn.change("a", pb.MembershipChange.ADD, "d")
+    reported = reborn.change("a", pb.MembershipChange.ADD, "d")
     reborn.talk("ad")
 
-    assert told.acknowledged
+    assert reported.acknowledged
     assert reborn.core("d").generation == 1
     written = reborn.propose("a", b"after")
     reborn.talk("ad")

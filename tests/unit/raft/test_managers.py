@@ -14,7 +14,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable
-from swarmlet.raft import membership as changes
+from swarmlet.raft import membership
 from tests.unit.raft.managers import SETTINGS, eventually, managers
 
 
@@ -159,7 +159,7 @@ async def test_a_joiner_that_cannot_be_reached_is_given_up_and_never_counts(
 ) -> None:
     async with managers(tmp_path, "a", "b") as group:
         leader = await group.leader()
-        monkeypatch.setattr(changes, "REACH_SECONDS_MAX", 1.0)
+        monkeypatch.setattr(membership, "REACH_TIMEOUT_SECONDS", 1.0)
         other = next(m for m in group.running.values() if m is not leader)
         joining = asyncio.create_task(
             leader.node.add_member(pb.RaftMember(node_id="c", address="127.0.0.1:1"))

@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable, UnknownOutcome
 from swarmlet.api.features import require_level
 from swarmlet.raft import node as node_module
-from swarmlet.raft import snapshot_transfer as carrier
+from swarmlet.raft import snapshot_transfer
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotWriter, encoded
@@ -100,9 +100,9 @@ async def test_a_manager_that_does_not_keep_up_asks_others_to_wait(tmp_path: Pat
             write = asyncio.create_task(node.propose(b"kept"))
             await eventually(lambda: node._is_syncing)
             late = pb.RaftMessage(term=0, append_reply=pb.AppendReply())
-            told = [node.on_message("b", late) for _ in range(2 * node_module.INBOX_EVENTS_MAX)]
-            room = told[-1]
-            assert told[0] is None
+            reported = [node.on_message("b", late) for _ in range(2 * node_module.INBOX_EVENTS_MAX)]
+            room = reported[-1]
+            assert reported[0] is None
             assert room is not None and not room.done()
         await room
         assert await write == 1
@@ -261,7 +261,7 @@ class FailingSnapshots(ListMachine):
 async def test_a_snapshot_that_cannot_be_taken_is_tried_again_but_not_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(carrier, "RETRY_SECONDS", 1.0)
+    monkeypatch.setattr(snapshot_transfer, "RETRY_SECONDS", 1.0)
     machine = FailingSnapshots()
     settings = RaftSettings(
         heartbeat_seconds=0.01, election_seconds_min=0.1, election_seconds_max=0.2, snapshot_entries=5
@@ -303,13 +303,13 @@ async def test_the_leaders_snapshot_and_ones_own_are_never_mixed(tmp_path: Path)
     file.keep = slow_keep  # type: ignore[method-assign]
     own, theirs, late = written(10), written(20), written(15)
 
-    first = asyncio.create_task(asyncio.to_thread(node._carrier.keep, 10, own))
+    first = asyncio.create_task(asyncio.to_thread(node._snapshot_manager.keep, 10, own))
     await asyncio.to_thread(began.wait, 10)
-    second = asyncio.create_task(asyncio.to_thread(node._carrier.keep, 20, theirs))
+    second = asyncio.create_task(asyncio.to_thread(node._snapshot_manager.keep, 20, theirs))
     await asyncio.sleep(0.05)
     may_go_on.set()
     await asyncio.gather(first, second)
-    node._carrier.keep(15, late)
+    node._snapshot_manager.keep(15, late)
 
     assert max(at_once) == 1
     kept = file.load()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from swarmlet.raft.reachability import Contact
+from swarmlet.raft.reachability import Reachability
 from tests.unit.raft.managers import eventually, managers
 
 
-def a_contact(*connected: str, leader: str | None = "b") -> Contact:
+def a_contact(*connected: str, leader: str | None = "b") -> Reachability:
     """At 0 s, with the peers connected."""
-    contact = Contact(silence_seconds=2.0)
+    contact = Reachability(silence_seconds=2.0)
     contact.leader_is(leader, 0.0)
     for peer in connected:
         contact.connected(peer, 0.0)

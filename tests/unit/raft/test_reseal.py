@@ -195,9 +195,9 @@ async def test_a_disk_that_fails_is_told_and_the_older_key_is_still_good(
 async def test_a_manager_that_stops_meanwhile_says_so(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft", settings=SETTINGS, keys=KeyRing(OLD))
     async with running(node) as task:
-        node._carrier.files_thread = SimulatedThread(lambda _: asyncio.Event().wait())
+        node._snapshot_manager.files_thread = SimulatedThread(lambda _: asyncio.Event().wait())
         resealing = asyncio.create_task(change_keys(node, NEW))
-        await eventually(lambda: bool(node._carrier._background.tasks))
+        await eventually(lambda: bool(node._snapshot_manager._background.tasks))
 
         task.cancel()
 

@@ -18,7 +18,7 @@ from swarmlet.ca.keyring import KeyRing, SealingKey
 from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.snapshot import Snapshot, encoded
-from swarmlet.raft.snapshot_transfer import FEED_BYTES, Carrier
+from swarmlet.raft.snapshot_transfer import FEED_BYTES, SnapshotManager
 from swarmlet.raft.state import IncomingSnapshot, RaftSettings, SnapshotTransfer
 from tests.sim.threads import SimulatedThread
 
@@ -103,7 +103,7 @@ class Rig:
         self.core = FakeCore()
         self.failures: list[Exception] = []
         thread = SimulatedThread(asyncio.to_thread)
-        self.carrier = Carrier(
+        self.snapshot_manager = SnapshotManager(
             files=self.files,
             machine=self.machine,
             settings=SETTINGS,
@@ -111,7 +111,7 @@ class Rig:
             transfer_thread=thread,
             on_core=self._on_core,
         )
-        self.carrier.core = cast(Core, self.core)
+        self.snapshot_manager.core = cast(Core, self.core)
 
     def _on_core(self, event: Callable[[], None]) -> None:
         try:
@@ -132,7 +132,7 @@ class Rig:
         for start in range(0, len(data), size):
             part = data[start : start + size]
             chunk = pb.SnapshotChunk(data=part, last=last and start + size >= len(data))
-            await self.ended(lambda chunk=chunk: self.carrier.write_part(incoming, chunk))  # type: ignore[misc]
+            await self.ended(lambda chunk=chunk: self.snapshot_manager.write_part(incoming, chunk))  # type: ignore[misc]
         return incoming
 
     def names(self) -> list[str]:
@@ -145,8 +145,8 @@ async def rigged(directory: Path) -> AsyncIterator[Rig]:
     try:
         yield rig
     finally:
-        await rig.carrier.close()
-        rig.carrier.discard_leftovers()
+        await rig.snapshot_manager.close()
+        rig.snapshot_manager.discard_leftovers()
         rig.files.journal.close()
 
 
@@ -183,7 +183,7 @@ async def test_a_damaged_snapshot_changes_nothing_and_leaves_nothing(tmp_path: P
     data[250_000] ^= 1
     async with rigged(tmp_path) as rig:
         await rig.receive(bytes(data))
-        await rig.carrier.close()
+        await rig.snapshot_manager.close()
 
         assert (rig.core.refused, rig.core.installed, rig.failures) == (1, [], [])
         assert rig.machine.state == b"old"
@@ -195,7 +195,7 @@ async def test_a_state_that_the_machine_refuses_stops_the_manager_and_is_not_kep
         rig.machine.refuses = True
 
         await rig.receive(sent(b"state"))
-        await rig.carrier.close()
+        await rig.snapshot_manager.close()
 
         assert [str(error) for error in rig.failures] == ["not a state"]
         assert rig.core.installed == []
@@ -213,7 +213,7 @@ async def test_a_disk_that_cannot_keep_a_snapshot_stops_the_manager(
         with monkeypatch.context() as patch:
             patch.setattr(os, call, fail)
             await rig.receive(sent(b"state"))
-            await rig.carrier.close()
+            await rig.snapshot_manager.close()
 
         assert len(rig.failures) == 1 and isinstance(rig.failures[0], OSError)
         assert (rig.core.installed, rig.machine.state) == ([], b"old")
@@ -239,13 +239,13 @@ async def test_a_manager_that_stops_closes_no_file_that_a_thread_still_writes(
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", sync_when_stopped)
             incoming = IncomingSnapshot(COVERED.last_index, COVERED.last_term, "leader")
-            rig.carrier.write_part(incoming, pb.SnapshotChunk(data=sent(b"state"), last=True))
+            rig.snapshot_manager.write_part(incoming, pb.SnapshotChunk(data=sent(b"state"), last=True))
             await syncing.wait()
 
-            await rig.carrier.close()
+            await rig.snapshot_manager.close()
             stopped.set()
             await synced.wait()
-        rig.carrier.discard_leftovers()
+        rig.snapshot_manager.discard_leftovers()
 
         assert failures == []
         assert rig.names() == ["journal", "watermark"]
@@ -256,7 +256,7 @@ async def test_one_that_another_overtakes_is_thrown_away(tmp_path: Path) -> None
         await rig.receive(sent(b"first" * 50_000), last=False)
 
         await rig.receive(sent(b"second" * 50_000))
-        await rig.carrier.close()
+        await rig.snapshot_manager.close()
 
         assert rig.machine.state == b"second" * 50_000
         assert rig.names() == ["journal", "snapshot", "watermark"]
@@ -267,12 +267,12 @@ async def test_a_snapshot_is_sent_to_its_end_although_a_newer_one_replaced_it(tm
     async with rigged(tmp_path) as rig:
         rig.files.snapshot_file.write(COVERED, [state])
         transfer = SnapshotTransfer(COVERED.last_index, COVERED.last_term)
-        await rig.ended(lambda: rig.carrier.read_part("b", transfer))
+        await rig.ended(lambda: rig.snapshot_manager.read_part("b", transfer))
 
         rig.files.snapshot_file.write(Snapshot(30, 2, []), [b"newer"])
 
         assert transfer.source is not None
         while transfer.acknowledged < transfer.source.size:
-            await rig.ended(lambda: rig.carrier.read_part("b", transfer))
+            await rig.ended(lambda: rig.snapshot_manager.read_part("b", transfer))
         assert b"".join(rig.core.read) == sent(state)
         assert max(map(len, rig.core.read)) <= SETTINGS.snapshot_chunk_bytes

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.raft.leader import COMMIT_TOLD_SECONDS
+from swarmlet.raft.leader import COMMIT_NOTIFY_SECONDS
 from tests.sim.scripted import Group, scripted
 
 
@@ -28,11 +28,11 @@ def told(group: Group) -> list[int]:
 
 def commit_one(group: Group) -> int:
     """Has an entry committed by a and b; returns its index."""
-    answer = group.propose("a", b"1")
+    response = group.propose("a", b"1")
     group.players["a"].round()
     group.deliver("a", "b")
     group.deliver("b", "a")
-    assert answer.acknowledged
+    assert response.acknowledged
     return group.core("a").commit_index
 
 
@@ -49,10 +49,10 @@ def test_a_commit_waits_a_moment_for_entries_to_travel_with(group: Group) -> Non
 def test_a_commit_is_told_by_itself_when_nothing_follows(group: Group) -> None:
     index = commit_one(group)
     leader = group.core("a")
-    assert leader.deadline() <= leader.now() + COMMIT_TOLD_SECONDS, "the driver wakes for it"
+    assert leader.deadline() <= leader.now() + COMMIT_NOTIFY_SECONDS, "the driver wakes for it"
 
-    group.pass_time(COMMIT_TOLD_SECONDS)
+    group.pass_time(COMMIT_NOTIFY_SECONDS)
     group.players["a"].round()
 
     assert told(group) == [index]
-    assert leader.deadline() > leader.now() + COMMIT_TOLD_SECONDS, "once is enough"
+    assert leader.deadline() > leader.now() + COMMIT_NOTIFY_SECONDS, "once is enough"

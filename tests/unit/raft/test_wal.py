@@ -201,10 +201,10 @@ def test_a_journal_holds_what_a_model_of_it_holds(steps: list[tuple[str, object,
         assert_holds(reopened(path), model)
 
 
-def assert_holds(found: Model, wanted: Model) -> None:
+def assert_holds(found: Model, desired: Model) -> None:
     """What was dropped because a snapshot holds it may still be there, in front."""
-    assert (found.term, found.vote, found.commit) == (wanted.term, wanted.vote, wanted.commit)
-    assert found.entries[len(found.entries) - len(wanted.entries) :] == wanted.entries
+    assert (found.term, found.vote, found.commit) == (desired.term, desired.vote, desired.commit)
+    assert found.entries[len(found.entries) - len(desired.entries) :] == desired.entries
     indexes = [index for _, index, _ in found.entries]
     assert indexes == list(range(indexes[0], indexes[0] + len(indexes))) if indexes else True
 

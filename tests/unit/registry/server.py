@@ -23,13 +23,13 @@ Answer = tuple[int, dict[str, str], bytes]
 
 @contextmanager
 def answering(
-    answer: Callable[[str, BaseHTTPRequestHandler], Answer], tls: ssl.SSLContext | None = None
+    response: Callable[[str, BaseHTTPRequestHandler], Answer], tls: ssl.SSLContext | None = None
 ) -> Iterator[str]:
     """A server on loopback."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            status, headers, body = answer(self.path, self)
+            status, headers, body = response(self.path, self)
             self.send_response(status)
             for name, value in {**headers, "Content-Length": str(len(body))}.items():
                 self.send_header(name, value)

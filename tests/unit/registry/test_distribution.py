@@ -37,21 +37,21 @@ PASSWORD = "hush"
 def registry() -> Iterator[str]:
     """Gives `team/web:1` to who comes with a token, and tokens to user `web` and to who has logged in."""
 
-    def answer(path: str, request: BaseHTTPRequestHandler) -> Answer:
+    def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
         if path.startswith("/token"):
-            asked = parse_qs(urlsplit(path).query)
+            requested = parse_qs(urlsplit(path).query)
             if request.command == "POST":
-                asked = parse_qs(request.rfile.read(int(request.headers["Content-Length"])).decode())
+                requested = parse_qs(request.rfile.read(int(request.headers["Content-Length"])).decode())
             basic = f"Basic {base64.b64encode(f'web:{PASSWORD}'.encode()).decode()}"
-            is_known = request.headers["Authorization"] == basic or asked.get("refresh_token") == ["kept"]
-            assert asked["scope"] == ["repository:team/web:pull"]
+            is_known = request.headers["Authorization"] == basic or requested.get("refresh_token") == ["kept"]
+            assert requested["scope"] == ["repository:team/web:pull"]
             return (200, {}, b'{"token": "abc"}') if is_known else (401, {}, b"")
         if request.headers["Authorization"] != "Bearer abc":
             realm = f"http://{request.headers['Host']}/token"
             return 401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"'}, b""
         return (200, {}, LIST) if path == "/v2/team/web/manifests/1" else (404, {}, b"{}")
 
-    with answering(answer) as address:
+    with answering(response) as address:
         yield address
 
 
@@ -141,14 +141,14 @@ def test_one_of_several_ways_to_ask_for_credentials_is_enough(challenge: str) ->
     """As Gitea offers both."""
     basic = f"Basic {base64.b64encode(b'web:pw').decode()}"
 
-    def answer(path: str, request: BaseHTTPRequestHandler) -> Answer:
+    def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
         if path.startswith("/token"):
             return 200, {}, b'{"token": "abc"}'
         if request.headers["Authorization"] in ("Bearer abc", basic):
             return 200, {}, LIST
         return 401, {"WWW-Authenticate": challenge.format(host=request.headers["Host"])}, b""
 
-    with answering(answer) as address:
+    with answering(response) as address:
         found = look_up(ImageReference.parse(f"{address}/web"), Credentials("web", "pw"))
 
     assert found.digest == DIGEST
@@ -241,14 +241,14 @@ def test_a_missing_tag_on_a_registry_without_tls_is_the_only_reason(registry: st
 
 @pytest.mark.parametrize("status", [200, 429, 503])
 def test_a_token_service_is_not_asked_for_a_manifest_and_its_trouble_is_named(status: int) -> None:
-    def answer(path: str, request: BaseHTTPRequestHandler) -> Answer:
+    def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
         if path.startswith("/token"):
             return 406 if "manifest" in request.headers["Accept"] else status, {}, b'{"token": "abc"}'
         if request.headers["Authorization"] == "Bearer abc":
             return 200, {}, LIST
         return 401, {"WWW-Authenticate": f'Bearer realm="http://{request.headers["Host"]}/token"'}, b""
 
-    with answering(answer) as address:
+    with answering(response) as address:
         if status == 200:
             assert look_up(ImageReference.parse(f"{address}/web")).digest == DIGEST
             return
@@ -265,11 +265,11 @@ def test_a_registry_is_asked_through_the_proxy_of_the_engine(
     monkeypatch.setattr(enginesettings, "DIRECTORY", tmp_path)
     monkeypatch.setattr(enginesettings, "PID_FILE", tmp_path / "none")
     monkeypatch.setattr("swarmlet.registry.distribution.endpoints", lambda host: [Endpoint(f"http://{host}")])
-    asked: list[str] = []
+    requested: list[str] = []
 
-    with answering(lambda path, _request: asked.append(path) or (200, {}, LIST)) as proxy:
+    with answering(lambda path, _request: requested.append(path) or (200, {}, LIST)) as proxy:
         (tmp_path / "daemon.json").write_text(json.dumps({"proxies": {"http-proxy": f"http://{proxy}"}}))
 
         assert look_up(ImageReference.parse("registry.invalid/web")).digest == DIGEST
 
-    assert asked == ["http://registry.invalid/v2/web/manifests/latest"]
+    assert requested == ["http://registry.invalid/v2/web/manifests/latest"]

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import threading
 
-from swarmlet.registry.distribution import Image, RegistryAway
+from swarmlet.registry.distribution import Image, RegistryUnreachable
 from swarmlet.registry.pinning import QUESTIONS_AT_ONCE_MAX, PinnedImage, pin_all
 
 FOUND = Image(f"sha256:{'a' * 64}", (("linux", "arm"), ("linux", "amd64")))
@@ -31,27 +31,27 @@ def test_images_are_asked_for_side_by_side(monkeypatch):
 
 def test_a_registry_that_is_away_is_waited_for_once(monkeypatch):
     first = threading.Barrier(QUESTIONS_AT_ONCE_MAX, timeout=10)
-    asked = []
+    requested = []
 
     def look_up(reference, _credentials):
-        asked.append(reference)
+        requested.append(reference)
         first.wait()
-        raise RegistryAway("r.example does not answer in time")
+        raise RegistryUnreachable("r.example does not answer in time")
 
     monkeypatch.setattr("swarmlet.registry.distribution.look_up", look_up)
 
     pinned = pin_all({f"r.example/app:{number}": b"" for number in range(100)})
 
-    assert len(asked) == QUESTIONS_AT_ONCE_MAX
+    assert len(requested) == QUESTIONS_AT_ONCE_MAX
     assert {each.reason for each in pinned.values()} == {"r.example does not answer in time"}
 
 
 def test_no_registry_is_asked_for_an_image_that_is_given_by_its_id(monkeypatch):
-    asked = []
-    monkeypatch.setattr("swarmlet.registry.distribution.endpoints", lambda host: asked.append(host) or [])
+    requested = []
+    monkeypatch.setattr("swarmlet.registry.distribution.endpoints", lambda host: requested.append(host) or [])
     image = f"sha256:{'a' * 64}"
 
     pinned = pin_all({image: b""})[image]
 
-    assert asked == []
+    assert requested == []
     assert pinned == PinnedImage(image, reason="no registry knows an image by its id")

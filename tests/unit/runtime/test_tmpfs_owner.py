@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.runtime import tmpfs_owner as memory_notes
+from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.base import TaskResources
 from swarmlet.runtime.task_files import TaskFiles
 from tests.builders import a_secret, an_id
@@ -17,12 +17,12 @@ from tests.unit.runtime.builders import make_task
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "state"
-    memory_notes.remove_all(tmp_path / "state")
+    tmpfs_owner.remove_all(tmp_path / "state")
 
 
 def _secret_of(owner: str, state: Path) -> Path:
     """Of a task of the daemon of `state` while it was this node."""
-    memory_notes.keep_only(owner, state)
+    tmpfs_owner.keep_only(owner, state)
     secret, task = a_secret(), make_task()
     reference = pb.SecretReference(secret_id=secret.id, secret_name="key", file=pb.FileTarget(name="key"))
     task.spec.container_spec.secrets.append(reference)
@@ -33,7 +33,7 @@ def _secret_of(owner: str, state: Path) -> Path:
 def test_a_daemon_keeps_its_own_files_and_removes_those_of_the_node_that_it_was(state: Path) -> None:
     node_id = an_id("node")
     before = _secret_of(node_id, state)
-    memory_notes.keep_only(node_id, state)
+    tmpfs_owner.keep_only(node_id, state)
     assert before.exists()
 
     now = _secret_of(an_id("now"), state)
@@ -46,11 +46,11 @@ def test_a_daemon_without_a_swarm_has_no_files(state: Path) -> None:
     lost = _secret_of(an_id("lost"), state)
     others = _secret_of(an_id("others"), state.parent / "another")
 
-    memory_notes.remove_all(state)
+    tmpfs_owner.remove_all(state)
 
     assert not lost.exists()
     assert others.exists()
-    memory_notes.remove_all(state.parent / "another")
+    tmpfs_owner.remove_all(state.parent / "another")
 
 
 def test_a_daemon_that_ends_leaves_a_note_of_what_is_there_only(state: Path) -> None:
@@ -58,10 +58,10 @@ def test_a_daemon_that_ends_leaves_a_note_of_what_is_there_only(state: Path) -> 
     memory = secret.parent.parent.parent
     notes = {note for note in memory.glob(".swarmlet-*") if note.resolve() == secret.parent.parent}
 
-    memory_notes.tidy(state)
+    tmpfs_owner.tidy(state)
     assert [note.is_symlink() for note in notes] == [True]
     shutil.rmtree(secret.parent.parent)
-    memory_notes.tidy(state)
+    tmpfs_owner.tidy(state)
 
     assert [note.is_symlink() for note in notes] == [False]
 
@@ -70,12 +70,12 @@ def test_a_note_that_leads_elsewhere_is_not_followed(tmp_path: Path, monkeypatch
     memory, precious = tmp_path / "memory", tmp_path / "precious"
     memory.mkdir()
     precious.mkdir()
-    monkeypatch.setattr(memory_notes, "memory_directories", lambda: [memory])
-    memory_notes.keep_only("node", tmp_path / "state")
+    monkeypatch.setattr(tmpfs_owner, "memory_directories", lambda: [memory])
+    tmpfs_owner.keep_only("node", tmp_path / "state")
     (note,) = memory.iterdir()
     note.unlink()
     note.symlink_to(precious)
 
-    memory_notes.remove_all(tmp_path / "state")
+    tmpfs_owner.remove_all(tmp_path / "state")
 
     assert precious.exists()

@@ -90,10 +90,10 @@ things = st.builds(
 steps = st.lists(st.tuples(st.sampled_from(["create", "update", "delete"]), things), min_size=1, max_size=4)
 
 
-def after(state: State, wanted: list[Step]) -> State:
+def after(state: State, desired: list[Step]) -> State:
     """The model: what one transaction makes of a state. Raises what the store should raise."""
     result = dict(state)
-    for verb, thing in wanted:
+    for verb, thing in desired:
         key = (thing.kind, thing.id)
         if verb != "create" and key not in result:
             raise NotFound

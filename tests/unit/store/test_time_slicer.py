@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from swarmlet.store.time_slicer import SHARED_SECONDS, Pacer
+from swarmlet.store.time_slicer import SHARED_SECONDS, TimeSlicer
 
 
 async def test_whoever_asked_first_is_first_and_others_run_in_between(
@@ -23,14 +23,14 @@ async def test_whoever_asked_first_is_first_and_others_run_in_between(
         done.append(number)
         return number
 
-    pacer = Pacer()
-    asked = asyncio.gather(*(pacer.run(partial(piece, number)) for number in range(6)))
+    pacer = TimeSlicer()
+    requested = asyncio.gather(*(pacer.run(partial(piece, number)) for number in range(6)))
     done_by_turn = []
-    while not asked.done():
+    while not requested.done():
         done_by_turn.append(len(done))
         await asyncio.sleep(0)
 
-    assert await asked == done == list(range(6))
+    assert await requested == done == list(range(6))
     assert sorted(set(done_by_turn)) == [0, 2, 4, 6]
 
 
@@ -50,7 +50,7 @@ async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
         for _ in range(4):
             pacer.soon(piece)
 
-    pacer = Pacer()
+    pacer = TimeSlicer()
     pacer.soon(ask_for_more)
     done_by_turn = []
     while done < 4:
@@ -61,7 +61,7 @@ async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
 
 
 async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
-    pacer = Pacer()
+    pacer = TimeSlicer()
 
     def fail() -> int:
         raise ValueError("of this piece")
@@ -72,7 +72,7 @@ async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
 
 
 async def test_a_piece_that_fails_holds_up_no_other() -> None:
-    pacer = Pacer()
+    pacer = TimeSlicer()
 
     def fail() -> None:
         raise ValueError("a defect")
@@ -83,7 +83,7 @@ async def test_a_piece_that_fails_holds_up_no_other() -> None:
 
 
 async def test_nothing_is_computed_for_who_has_gone() -> None:
-    pacer = Pacer()
+    pacer = TimeSlicer()
     done: list[int] = []
     gone, there = (asyncio.create_task(pacer.run(partial(done.append, i))) for i in range(2))
     await asyncio.sleep(0)

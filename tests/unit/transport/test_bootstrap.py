@@ -67,9 +67,9 @@ async def test_garbage_gets_no_certificate_and_no_log_and_the_port_goes_on(
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(sent, 1)
         assert issuer.requests == []
-        said = [r.getMessage() for r in caplog.records if r.levelno >= logging.INFO]
+        output = [r.getMessage() for r in caplog.records if r.levelno >= logging.INFO]
         # What another test's loop left is told of when it is collected.
-        assert [text for text in said if "Task was destroyed" not in text] == []
+        assert [text for text in output if "Task was destroyed" not in text] == []
 
         identity, _ = await join(cluster_address(port), TOKEN)
 

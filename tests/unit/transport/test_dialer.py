@@ -19,7 +19,7 @@ from swarmlet.transport.dialer import Dialer, admit
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER, TOKEN, Issuer
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, Cluster
 
-SECONDS_MAX = 20.0
+TIMEOUT_SECONDS = 20.0
 OTHERS = Cluster()
 
 
@@ -79,7 +79,7 @@ async def heard_by(identity: Identity, address: str, target: str = "m1") -> byte
     """What the door says to a manager that calls; empty when it hangs up."""
     ear = Ear()
     try:
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             try:
                 await Dialer(lambda: identity)(target, address, lambda: ear)
             except ConnectionError:
@@ -128,7 +128,7 @@ async def test_a_certificate_that_does_not_hold_is_refused_in_the_handshake(call
             await asyncio.get_running_loop().create_connection(
                 lambda: ear, "127.0.0.1", port, ssl=_context(caller), server_hostname="m1"
             )
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await ear.ended.wait()
 
     assert (let_in, ear.heard) == ([], b"")
@@ -142,7 +142,7 @@ async def test_who_shows_no_certificate_is_refused_however_he_asks() -> None:
             await asyncio.get_running_loop().create_connection(
                 lambda: ear, "127.0.0.1", port, ssl=_context(None), server_hostname="m1"
             )
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await ear.ended.wait()
 
     assert (let_in, ear.heard) == ([], b"")
@@ -200,7 +200,7 @@ async def test_managers_meet_while_their_root_is_rotated_and_after_it() -> None:
         for shown["server"], shown["caller"] in stages:
             ear = Ear()
             await dialer("m1", address, lambda ear=ear: ear)  # type: ignore[misc]
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await ear.news.wait()
             assert ear.heard == b"hello"
             assert ear.transport is not None

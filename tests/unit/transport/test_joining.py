@@ -257,16 +257,16 @@ def everything_about(error: BaseException | None) -> str:
 
 
 @contextlib.asynccontextmanager
-async def answering(answer: bytes | None) -> AsyncIterator[int]:
+async def answering(response: bytes | None) -> AsyncIterator[int]:
     """A TCP server without TLS that answers everything with the same bytes; None: never says a word."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError):
-            if answer is None:
+            if response is None:
                 await reader.read()
             else:
                 await reader.read(1)
-                writer.write(answer)
+                writer.write(response)
                 await writer.drain()
         writer.close()
 
@@ -316,17 +316,17 @@ async def test_silence_ends_with_the_timeout() -> None:
 
 
 async def test_manager_that_never_decides_ends_with_the_timeout() -> None:
-    asked = asyncio.Event()
+    requested = asyncio.Event()
     released = asyncio.Event()
 
     async def issue(_request: pb.IssueCertificateRequest, _peer: str) -> pb.IssueCertificateResponse:
-        asked.set()
+        requested.set()
         await released.wait()
         raise errors.Unavailable("too late")
 
     async with bootstrap(issue) as port:
         joining = asyncio.create_task(join(cluster_address(port), TOKEN, timeout_seconds=2))
-        await asked.wait()
+        await requested.wait()
         with pytest.raises(errors.Unavailable, match="did not answer within 2 s"):
             await joining
         released.set()

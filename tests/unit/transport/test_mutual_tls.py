@@ -59,9 +59,9 @@ async def connected(
 async def test_manager_may_call_every_method(method: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.manager("m2")) as made:
-            answer = await call(made, method)
+            response = await call(made, method)
 
-    assert answer == ANSWERS[method]
+    assert response == ANSWERS[method]
     assert served.callers == [(method, Peer("m2", MANAGER, CLUSTER_ID))]
 
 
@@ -69,9 +69,9 @@ async def test_manager_may_call_every_method(method: str) -> None:
 async def test_worker_may_call_what_every_node_needs(method: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.worker("w1")) as made:
-            answer = await call(made, method)
+            response = await call(made, method)
 
-    assert answer == ANSWERS[method]
+    assert response == ANSWERS[method]
     assert served.callers == [(method, Peer("w1", WORKER, CLUSTER_ID))]
 
 
@@ -148,9 +148,9 @@ async def test_a_demoted_manager_is_refused_what_managers_do_while_its_certifica
 async def test_a_demoted_manager_may_call_what_tells_it_so_or_every_node_needs(method: str) -> None:
     async with serving(lambda: SERVER, is_demoted={"m2"}.__contains__) as served:
         async with connected(served, CLUSTER.manager("m2")) as made:
-            answer = await call(made, method)
+            response = await call(made, method)
 
-    assert answer == ANSWERS[method]
+    assert response == ANSWERS[method]
 
 
 async def test_certificate_for_another_cluster_of_the_same_ca_is_refused() -> None:
@@ -195,10 +195,10 @@ async def test_client_is_refused(client: grpc.ChannelCredentials) -> None:
             code, _ = await refusal(made, RENEW)
         # Nothing but the client was wrong.
         async with connected(served, CLUSTER.manager("m2")) as made:
-            answer = await call(made, RENEW)
+            response = await call(made, RENEW)
 
     assert code is grpc.StatusCode.UNAVAILABLE
-    assert answer == ANSWERS[RENEW]
+    assert response == ANSWERS[RENEW]
     assert [peer.node_id for _, peer in served.callers] == ["m2"]
 
 
@@ -233,9 +233,9 @@ async def test_server_that_is_not_the_target_is_refused(server: Identity, target
 async def test_server_is_known_by_its_id_and_by_its_role(target: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.worker("w1"), target=target) as made:
-            answer = await call(made, RENEW)
+            response = await call(made, RENEW)
 
-    assert answer == ANSWERS[RENEW]
+    assert response == ANSWERS[RENEW]
 
 
 def leaf_der(identity: Identity) -> bytes:
@@ -262,13 +262,13 @@ async def test_running_server_takes_up_a_renewed_identity_and_keeps_its_connecti
             before = await asyncio.to_thread(shown_certificate, served.address)
             current[0] = renewed
             after = await asyncio.to_thread(shown_certificate, served.address)
-            answer = await call(held, RENEW)
+            response = await call(held, RENEW)
             async with connected(served, CLUSTER.worker("w2")) as fresh:
                 fresh_answer = await call(fresh, RENEW)
 
     assert before == leaf_der(first)
     assert after == leaf_der(renewed)
-    assert answer == fresh_answer == ANSWERS[RENEW]
+    assert response == fresh_answer == ANSWERS[RENEW]
 
 
 async def test_running_server_takes_up_another_root() -> None:
@@ -277,11 +277,11 @@ async def test_running_server_takes_up_another_root() -> None:
     async with serving(lambda: current[0]) as served:
         current[0] = other.manager("m1")
         async with connected(served, other.worker("w1")) as made:
-            answer = await call(made, RENEW)
+            response = await call(made, RENEW)
         async with connected(served, CLUSTER.worker("w1")) as made:
             code, _ = await refusal(made, RENEW)
 
-    assert answer == ANSWERS[RENEW]
+    assert response == ANSWERS[RENEW]
     assert code is grpc.StatusCode.UNAVAILABLE
 
 
@@ -297,9 +297,9 @@ async def test_server_goes_on_when_its_identity_cannot_be_had_for_a_while() -> N
     async with serving(source) as served:
         is_failing = True
         async with connected(served, CLUSTER.worker("w1")) as made:
-            answer = await call(made, RENEW)
+            response = await call(made, RENEW)
 
-    assert answer == ANSWERS[RENEW]
+    assert response == ANSWERS[RENEW]
 
 
 async def test_two_servers_cannot_share_a_port() -> None:

@@ -11,17 +11,17 @@ import grpc
 import pytest
 
 from swarmlet.transport.grpc_credentials import channel
-from swarmlet.transport.grpc_streams import End
+from swarmlet.transport.grpc_streams import CallStatus
 from tests.unit.ca.builders import Cluster
 from tests.unit.ca.served import FOREVER, PUBLISH, STREAM_STREAM, UNARY_STREAM, Served, serving
 
 CLUSTER = Cluster()
 SERVER = CLUSTER.manager("server")
-SECONDS_MAX = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 async def _until_called(served: Served, calls: int) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         await served.called(calls)
 
 
@@ -39,7 +39,7 @@ def _open(made: grpc.aio.Channel, method: str) -> Any:
 
 async def _end_of(call: Any) -> tuple[grpc.StatusCode, str]:
     """How a call ended; what it was answered before is read first, as gRPC wants it."""
-    end = End(call)
+    end = CallStatus(call)
     with suppress(grpc.aio.AioRpcError):
         if hasattr(call, "__aiter__"):
             async for _ in call:
@@ -59,7 +59,7 @@ async def test_an_open_call_of_a_removed_node_is_ended_with_the_reason(method: s
 
             removed.add("m2")
             served.interceptor.end_forbidden_calls()
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 code, text = await _end_of(open_call)
 
     assert (code, text) == (grpc.StatusCode.NOT_FOUND, "node m2 was removed from the swarm")
@@ -77,11 +77,11 @@ async def test_calls_of_other_nodes_go_on_when_one_is_removed() -> None:
 
             removed.add("m2")
             served.interceptor.end_forbidden_calls()
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await _end_of(ended)
-            answer = await lasting.read()
+            response = await lasting.read()
 
-            assert answer == b"got a"
+            assert response == b"got a"
             assert not lasting.done()
             lasting.cancel()
 
@@ -95,14 +95,14 @@ async def test_a_demoted_manager_loses_the_streams_of_managers_and_no_other_call
 
             demoted.add("m2")
             served.interceptor.end_forbidden_calls()
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 code, text = await _end_of(ended)
-            answer = await lasting.read()
+            response = await lasting.read()
 
             assert (code, text) == (
                 grpc.StatusCode.PERMISSION_DENIED,
                 "node m2 is not a swarm manager any more",
             )
-            assert answer == b"got a"
+            assert response == b"got a"
             assert not lasting.done()
             lasting.cancel()

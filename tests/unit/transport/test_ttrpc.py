@@ -24,7 +24,7 @@ from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, Statu
 from swarmlet.transport.ttrpc.frames import Frame, Splitter
 from swarmlet.transport.ttrpc.server import Server
 
-PATIENCE_SECONDS = 20
+TIMEOUT_SECONDS = 20
 
 
 class Methods:
@@ -107,7 +107,7 @@ async def serving(socket: Path) -> AsyncGenerator[Methods, None]:
     server.add_registered_method_handlers("test.Service", handlers(methods))
     await server.listen(socket)
     try:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             yield methods
     finally:
         await server.stop()
@@ -136,32 +136,32 @@ async def test_many_calls_at_once_get_their_own_answers(tmp_path: Path) -> None:
         echo = method(channel, "Echo")
 
         for _ in range(3):
-            answers = await asyncio.gather(*(echo(str(n).encode(), timeout=10) for n in range(60)))
+            responses = await asyncio.gather(*(echo(str(n).encode(), timeout=10) for n in range(60)))
 
-            assert answers == [str(n).encode() for n in range(60)]
+            assert responses == [str(n).encode() for n in range(60)]
 
 
 async def test_a_connection_can_carry_many_calls_at_once(tmp_path: Path) -> None:
     path, numbers = "/test.Service/Echo", range(1, 6001, 2)
-    answers: dict[int, bytes] = {}
+    responses: dict[int, bytes] = {}
     async with serving(tmp_path / "s"):
         reader, writer = await asyncio.open_unix_connection(tmp_path / "s")
         for n in numbers:
             writer.write(frames.request_frame(n, path, str(n).encode(), timeout=10, metadata=()))
         splitter = Splitter()
-        while len(answers) < len(numbers):
+        while len(responses) < len(numbers):
             for frame in splitter.feed(await reader.read(1 << 16)):
-                answers[frame.stream_id] = CallFailed.payload_of(frame)
+                responses[frame.stream_id] = CallFailed.payload_of(frame)
         writer.close()
 
-    assert answers == {n: str(n).encode() for n in numbers}
+    assert responses == {n: str(n).encode() for n in numbers}
 
 
 async def test_a_method_knows_the_callers_terms(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
-        answer = await method(channel, "Terms")(b"", timeout=100.2, metadata=(("stale", "1"),))
+        response = await method(channel, "Terms")(b"", timeout=100.2, metadata=(("stale", "1"),))
 
-    assert answer == b"{'stale': '1'} 100"
+    assert response == b"{'stale': '1'} 100"
 
 
 async def test_a_refusal_has_its_code_text_and_trailers(tmp_path: Path) -> None:
@@ -284,7 +284,7 @@ async def test_another_thread_can_end_a_blocking_stream(tmp_path: Path) -> None:
     async with serving(tmp_path / "s") as methods:
         call = await asyncio.to_thread(count, b"1000000")
         reading = asyncio.create_task(asyncio.to_thread(read, call))
-        await asyncio.to_thread(has_begun.wait, PATIENCE_SECONDS)
+        await asyncio.to_thread(has_begun.wait, TIMEOUT_SECONDS)
         call.cancel()
 
         assert "lost" in await reading
@@ -359,8 +359,8 @@ async def test_a_command_talks_with_a_method_until_it_leaves(tmp_path: Path) -> 
         converse: Any = BlockingChannel(tmp_path / "s").stream_stream("/test.Service/Answers", _same, _same)
         heard = []
         call = converse(iter(sending.get, b""))
-        for answer in call:
-            heard.append(answer)
+        for response in call:
+            heard.append(response)
             if len(heard) == 2:
                 call.cancel()
                 return heard
@@ -389,8 +389,8 @@ async def test_who_leaves_is_missed_also_where_nobody_listened_to_him(
     def talk() -> None:
         converse: Any = BlockingChannel(tmp_path / "s").stream_stream("/test.Service/Ignore", _same, _same)
         call = converse(too_much())
-        answers = iter(call)
-        assert next(answers) == b"go on"
+        responses = iter(call)
+        assert next(responses) == b"go on"
         # More than is read ahead and fits on the way never goes out.
         assert not sent.wait(0.3)
         call.cancel()

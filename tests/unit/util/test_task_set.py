@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from swarmlet.util.task_set import Background, cancel, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, cancel, first_of, to_the_end
 
-PATIENCE_SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
@@ -17,11 +17,11 @@ async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
 
     def work() -> None:
         begun.set()
-        go_on.wait(PATIENCE_SECONDS)
+        go_on.wait(TIMEOUT_SECONDS)
         done.set()
 
     working = asyncio.create_task(to_the_end(asyncio.to_thread(work)))
-    await asyncio.to_thread(begun.wait, PATIENCE_SECONDS)
+    await asyncio.to_thread(begun.wait, TIMEOUT_SECONDS)
     for _ in range(2):
         working.cancel()
         ended, _ = await asyncio.wait({working}, timeout=0.05)
@@ -53,7 +53,7 @@ async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:
             ended.append(name)
             raise ValueError(name)
 
-    background = Background()
+    background = TaskSet()
     background.begin(work("a"))
     single = asyncio.create_task(work("b"))
     await asyncio.sleep(0)

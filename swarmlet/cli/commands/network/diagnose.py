@@ -16,7 +16,7 @@ from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.requests import hostnames
 from swarmlet.transport.ttrpc.blocking import CallFailed
 
-SECONDS_MAX = 300.0
+TIMEOUT_SECONDS = 300.0
 _HEADERS = {"Node": "NODE", "Network": "NETWORK", "Finding": "FINDING"}
 _ALL = "*"
 """Shown instead of a node or a network for findings that concern all."""
@@ -57,7 +57,7 @@ def _collect(client: Client, reference: str) -> tuple[list[pb.NodeNetworkReport]
     reports: list[pb.NodeNetworkReport] = []
     diagnosis: pb.NetworkDiagnosis | None = None
     try:
-        for response in client.control.DiagnoseNetworks(request, timeout=SECONDS_MAX):
+        for response in client.control.DiagnoseNetworks(request, timeout=TIMEOUT_SECONDS):
             if response.HasField("report"):
                 reports.append(response.report)
             if response.HasField("diagnosis"):

@@ -232,12 +232,12 @@ def inspect_network(
 ) -> None:
     """Display detailed information on one or more networks"""
     from swarmlet.api.networkresource import network_resource, network_services
-    from swarmlet.api.networks import takes_guests
+    from swarmlet.api.networks import takes_standalone_containers
 
     def fetch(client: Client, reference: str) -> dict[str, Any]:
         found = client.get(pb.Network, reference)
         # The nodes know the containers that belong to no task.
-        shown = network_resource(found, client.find(pb.Node) if takes_guests(found) else ())
+        shown = network_resource(found, client.find(pb.Node) if takes_standalone_containers(found) else ())
         if verbose:
             shown["Services"] = network_services(found, client.find(pb.Service), client.find(pb.Task))
         return shown

@@ -21,7 +21,7 @@ from swarmlet.cli.framework.command import Command, usage_line
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import detach_flag, quiet_flag
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import resolve_files, tell_each, warn
+from swarmlet.cli.requests import print_each, resolve_files, warn
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
 
@@ -54,12 +54,12 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     container.pull_auth = _credentials(image, given)
     client = options.connect()
     resolve_files(client, container.secrets, container.configs)
-    pinned = resolve(client, {image: container.pull_auth}, ask=not given["no_resolve_image"])[image]
+    pinned = resolve(client, {image: container.pull_auth}, send_request=not given["no_resolve_image"])[image]
     pinned.put_into(spec.task_template)
-    answer = client.create(spec)
-    warn((*warnings_of([pinned]), *answer.warnings))
-    click.echo(answer.service_id)
-    created = pb.Service(id=answer.service_id, spec=spec, spec_version=pb.Version(index=1))
+    response = client.create(spec)
+    warn((*warnings_of([pinned]), *response.warnings))
+    click.echo(response.service_id)
+    created = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
     _wait(client, [created], given)
 
 
@@ -71,7 +71,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     """Scale one or multiple replicated services"""
     from swarmlet.cli.commands.service.update import set_replicas
 
-    wanted = [_scale_argument(ctx, args, position) for position in range(len(args))]
+    desired = [_scale_argument(ctx, args, position) for position in range(len(args))]
     options: GlobalOptions = ctx.obj
     errors: list[str] = []
     scaled = []
@@ -81,17 +81,17 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         set_replicas(found.spec.mode, replicas, refusal)
 
     client = options.connect()
-    for reference, text in wanted:
+    for reference, text in desired:
         try:
-            answer = client.update(pb.Service, reference, partial(edit, replicas=parse_uint(text)))
+            response = client.update(pb.Service, reference, partial(edit, replicas=parse_uint(text)))
         except ValueError as error:
             errors.append(f"{reference}: replicas {error}: write {reference}=3")
         except CliError as error:
             errors.append(f"{reference}: {error}")
         else:
-            warn(answer.warnings)
+            warn(response.warnings)
             click.echo(f"{reference} scaled to {int(text)}")
-            scaled.append(answer.service)
+            scaled.append(response.service)
     try:
         _wait(client, scaled, given)
     except CliError as error:
@@ -151,14 +151,14 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         from swarmlet.registry.pinning import warnings_of
 
         credentials = _credentials(image, given)
-        pinned = resolve(client, {image: credentials}, ask=not given["no_resolve_image"])[image]
+        pinned = resolve(client, {image: credentials}, send_request=not given["no_resolve_image"])[image]
         warnings = warnings_of([pinned])
     if given["rollback"]:
-        answer = client.update(pb.Service, args[0], rollback="previous")
+        response = client.update(pb.Service, args[0], rollback="previous")
     else:
-        answer = client.update(pb.Service, args[0], edit)
+        response = client.update(pb.Service, args[0], edit)
     warn((*warnings, *sorted(in_vain)))
-    _report(client, args[0], answer, given)
+    _report(client, args[0], response, given)
 
 
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
@@ -206,7 +206,7 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
         for found in (() if args else client.find(pb.Service))
         if found.spec.mode.WhichOneof("mode") == "replicated"
     )
-    tell_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
+    print_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
 
 
 def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
@@ -226,11 +226,11 @@ def _resolve_networks(client: Client, given: dict[str, Any]) -> None:
 
 
 def _report(
-    client: Client, reference: str, answer: pb.UpdateServiceResponse, given: Mapping[str, Any]
+    client: Client, reference: str, response: pb.UpdateServiceResponse, given: Mapping[str, Any]
 ) -> None:
-    warn(answer.warnings)
+    warn(response.warnings)
     click.echo(reference)
-    _wait(client, [answer.service], given)
+    _wait(client, [response.service], given)
 
 
 def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
@@ -238,4 +238,4 @@ def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, An
     if not given["detach"]:
         from swarmlet.cli.wait.progress import wait_for_services
 
-        wait_for_services(client, services, patience=given["wait_timeout"], quiet=bool(given.get("quiet")))
+        wait_for_services(client, services, timeout=given["wait_timeout"], quiet=bool(given.get("quiet")))

@@ -111,19 +111,19 @@ class _Connection:
         self._has_started = threading.Event()
         """Set once the command of the last attempt has started."""
         self._is_detached = False
-        self._resized, self._tell_resized = os.pipe()
+        self._resized, self._send_resized = os.pipe()
 
     def run(self) -> int:
         """The command's exit code. Raises CliError."""
         if self._request.spec.tty:
             self._request.spec.size.CopyFrom(_terminal_size())
 
-        def ask() -> Iterator[pb.ExecRequest]:
+        def send_request() -> Iterator[pb.ExecRequest]:
             self._has_started = threading.Event()
             return self._requests(self._has_started)
 
         outputs = self._client.stream(
-            self._client.control.Exec, ask, may_repeat=lambda: not self._has_started.is_set()
+            self._client.control.Exec, send_request, may_repeat=lambda: not self._has_started.is_set()
         )
         first = next(outputs, None)
         if first is None:
@@ -180,9 +180,9 @@ class _Connection:
             return
         descriptor = sys.stdin.fileno()
         before = termios.tcgetattr(descriptor)
-        handler = signal.signal(signal.SIGWINCH, lambda *_: os.write(self._tell_resized, b"."))
+        handler = signal.signal(signal.SIGWINCH, lambda *_: os.write(self._send_resized, b"."))
         # When attaching, it was not known before that there is a terminal.
-        os.write(self._tell_resized, b".")
+        os.write(self._send_resized, b".")
         tty.setraw(descriptor)
         try:
             yield

@@ -134,11 +134,11 @@ def _check_mount(mount: pb.Mount) -> None:
 
 def _check_read_only(mount: pb.Mount) -> None:
     options = mount.bind_options
-    for word, asked in (
+    for word, requested in (
         ("writable", options.read_only_non_recursive),
         ("readonly", options.read_only_force_recursive),
     ):
-        if asked and not mount.read_only:
+        if requested and not mount.read_only:
             raise ValueError(
                 f"option 'bind-recursive={word}' requires 'readonly' to be specified in conjunction"
             )

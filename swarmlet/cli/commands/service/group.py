@@ -16,7 +16,7 @@ from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, tell_each
+from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import familiar_image, natural_key, short_id
 
 if TYPE_CHECKING:
@@ -129,11 +129,11 @@ def ps(
     ids: list[str] = []
     errors = failures_of(lambda reference: ids.append(_get(client, reference).id), args)
     if ids:
-        wanted = filters_of(filters)
-        for condition in wanted:
+        desired = filters_of(filters)
+        for condition in desired:
             if condition.key == "node":
                 condition.values[:] = [client.get(pb.Node, name).id for name in condition.values]
-        tasks = client.find(pb.Task, *wanted, pb.Filter(key="service", values=ids))
+        tasks = client.find(pb.Task, *desired, pb.Filter(key="service", values=ids))
         write_tasks(client, tasks, no_trunc=no_trunc or quiet, quiet=quiet, **given)
     fail_with(errors)
 
@@ -170,4 +170,4 @@ def inspect_service(
 def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
     """Remove one or more services"""
     client = options.connect()
-    tell_each(args, lambda reference: client.remove(pb.Service, client.get(pb.Service, reference).id))
+    print_each(args, lambda reference: client.remove(pb.Service, client.get(pb.Service, reference).id))

@@ -115,28 +115,28 @@ def write_logs(
     prefix = _prefixes(client, given, services)
     position = LogPosition(request.options, datetime.now(UTC))
     has_begun = False
-    told: set[str] = set()
+    reported: set[str] = set()
 
-    def ask() -> pb.ServiceLogsRequest:
-        asked = pb.ServiceLogsRequest()
-        asked.CopyFrom(request)
+    def send_request() -> pb.ServiceLogsRequest:
+        requested = pb.ServiceLogsRequest()
+        requested.CopyFrom(request)
         if has_begun:
-            asked.options.CopyFrom(position.resumed())
-        return asked
+            requested.options.CopyFrom(position.resumed())
+        return requested
 
     def lines() -> Iterator[pb.LogLine]:
         nonlocal has_begun
-        for response in client.stream(client.control.ServiceLogs, ask):
+        for response in client.stream(client.control.ServiceLogs, send_request):
             has_begun = True
             for warning in response.warnings:
-                if warning not in told:
-                    told.add(warning)
+                if warning not in reported:
+                    reported.add(warning)
                     click.echo(warning, err=True)
             yield from position.new_of(response.lines)
 
     for line in lines() if request.options.follow else by_time(lines()):
         _write(line, prefix, given)
-    if told and not request.options.follow:
+    if reported and not request.options.follow:
         raise click.exceptions.Exit(1)
 
 
@@ -167,9 +167,9 @@ def by_time(lines: Iterable[pb.LogLine]) -> Iterator[pb.LogLine]:
 def _service_of(client: Client, reference: str, *, raw: bool) -> pb.Service:
     """The service that `reference` names, itself or by a task or slot. Raises CliError if there is none."""
 
-    def get(wanted: str) -> pb.Service | None:
+    def get(desired: str) -> pb.Service | None:
         try:
-            return client.get(pb.Service, wanted)
+            return client.get(pb.Service, desired)
         except NotFound:
             return None
 

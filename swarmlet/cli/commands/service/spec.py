@@ -205,11 +205,11 @@ def environment(files: Sequence[str], entries: Iterable[str]) -> list[str]:
 def _env_files(paths: Sequence[str]) -> Iterable[str]:
     if not paths:
         return
-    from swarmlet.compose.diagnostics import Findings
+    from swarmlet.compose.diagnostics import Diagnostics
     from swarmlet.compose.envfile import variables_in
 
     for path in paths:
-        findings = Findings()
+        findings = Diagnostics()
         try:
             text = decode(Path(path).read_bytes(), path)
             yield from variables_in(text, path, os.environ, findings)
@@ -218,7 +218,7 @@ def _env_files(paths: Sequence[str]) -> Iterable[str]:
             raise CliError(f"open {path}: {error.strerror}") from None
         except (ValueError, InvalidArgument) as error:
             raise CliError(str(error)) from None
-        warn(findings.surprises())
+        warn(findings.warnings())
 
 
 def set_health(container: pb.ContainerSpec, given: Given) -> None:

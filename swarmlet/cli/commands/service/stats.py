@@ -35,7 +35,7 @@ _SHOWN = [name for name in _HEADERS if name not in ("Container", "Service")]
 _CLEAR = "\x1b[2J\x1b[H"
 _REDRAW_SECONDS = 0.5
 """Nodes answer once a second, each at its own moment."""
-SILENT_SECONDS_MAX = 10.0
+SILENT_TIMEOUT_SECONDS = 10.0
 """After this time without an answer, a node's last one no longer counts."""
 
 
@@ -77,7 +77,7 @@ def stats(
             tasks[node_id], heard_at[node_id] = response.stats.tasks, now
         if request.follow and (is_new or now - drawn > _REDRAW_SECONDS):
             drawn = now
-            for silent in [key for key, at in heard_at.items() if now - at > SILENT_SECONDS_MAX]:
+            for silent in [key for key, at in heard_at.items() if now - at > SILENT_TIMEOUT_SECONDS]:
                 del tasks[silent], heard_at[silent]
             if sys.stdout.isatty():
                 click.echo(_CLEAR, nl=False, file=unescaped_stdout())

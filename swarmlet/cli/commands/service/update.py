@@ -276,12 +276,12 @@ def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb
     _replace(endpoint.ports, sorted(ports.values(), key=in_dockers_order))
 
 
-class Named(NamedTuple):
+class PortSelector(NamedTuple):
     """The ports that one flag names."""
 
     text: str
     ports: Sequence[pb.PortConfig]
-    is_mode_said: bool
+    is_mode_given: bool
 
     def among(self, ports: Sequence[pb.PortConfig], named: pb.PortConfig) -> set[int]:
         """The positions of the `ports` that match `named`, which is one of this flag's ports."""
@@ -302,19 +302,19 @@ class Named(NamedTuple):
             (named.target_port, named.protocol) == (port.target_port, port.protocol)
             and named.published_port in (0, port.published_port)
             and named.host_ip in ("", port.host_ip)
-            and (not self.is_mode_said or named.publish_mode == port.publish_mode)
+            and (not self.is_mode_given or named.publish_mode == port.publish_mode)
             and named.source in (pb.PORT_SOURCE_MASQUERADE, port.source)
         )
 
 
-def parse_named_ports(text: str) -> Named:
+def parse_named_ports(text: str) -> PortSelector:
     """Takes the same forms as `parse_port`."""
     fields = parse_fields(text) if LONG_SYNTAX.search(text) else ()
-    return Named(text, parse_port(text), any(field.lower().startswith("mode=") for field in fields))
+    return PortSelector(text, parse_port(text), any(field.lower().startswith("mode=") for field in fields))
 
 
 def without(
-    ports: Sequence[pb.PortConfig], removals: Iterable[Named], assigned: Sequence[pb.PortConfig]
+    ports: Sequence[pb.PortConfig], removals: Iterable[PortSelector], assigned: Sequence[pb.PortConfig]
 ) -> list[pb.PortConfig]:
     """The ports that are left after the removals.
 
@@ -327,12 +327,12 @@ def without(
         for named in removal.ports:
             meant = removal.among(shown, named)
             if not meant:
-                raise CliError(f"port {removal.text} is not published; {_told(shown)}")
+                raise CliError(f"port {removal.text} is not published; {_format_ports(shown)}")
             gone |= meant
     return [port for number, port in enumerate(ports) if number not in gone]
 
 
-def _told(ports: Sequence[pb.PortConfig]) -> str:
+def _format_ports(ports: Sequence[pb.PortConfig]) -> str:
     if not ports:
         return "the service publishes none"
     in_host_mode = {False: "", True: " (host)"}

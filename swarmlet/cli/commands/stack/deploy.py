@@ -14,7 +14,7 @@ from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.errors import DaemonError
 from swarmlet.cli.images import put_images
 from swarmlet.cli.output.screen import display_for
-from swarmlet.cli.wait.progress import Awaited, Waiting, drawing
+from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.deployment import Deployment
@@ -34,7 +34,7 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
     plan = make_plan(stack, state, remove=unwanted if given["prune"] else (), force=given["force"])
     put_images(client, [change.spec for change in plan.services], state.services, given)
     see = f"stack ps {stack.name}"
-    with may_be_left(see), Waiting(client, given["wait_timeout"], see=see) as waiting:
+    with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
         progress = _Terminal(client, stack.name, waiting, given)
         deployment = Deployment(plan, cluster, progress)
         try:
@@ -75,24 +75,24 @@ def _cluster(client: Client) -> Cluster:
 class _Terminal:
     """The `Progress` of a command."""
 
-    def __init__(self, client: Client, stack: str, waiting: Waiting, given: Mapping[str, Any]) -> None:
+    def __init__(self, client: Client, stack: str, waiting: ServiceWaiter, given: Mapping[str, Any]) -> None:
         self._client = client
         self._stack = stack
         self._waiting = waiting
         self._given = given
         self._display = display_for(quiet=given["quiet"])
         self._draw = drawing(self._display, is_alone=False)
-        self._followed: dict[str, Awaited] = {}
+        self._followed: dict[str, PendingService] = {}
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         click.echo(text)
 
     def warn(self, text: str) -> None:
         click.echo(text, err=True)
 
     async def wait_for_former_tasks(self, names: Set[str]) -> None:
-        patience, quiet = self._given["wait_timeout"], self._given["quiet"]
-        wait_for_former_tasks(self._client, self._stack, names, patience, quiet=quiet)
+        timeout, quiet = self._given["wait_timeout"], self._given["quiet"]
+        wait_for_former_tasks(self._client, self._stack, names, timeout, quiet=quiet)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
         self._followed[key] = self._waiting.add(service, is_changed=is_changed, must_complete=must_complete)

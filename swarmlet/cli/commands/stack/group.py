@@ -19,7 +19,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.requests import count_stacks, filters_of, stack_filter, warn
 from swarmlet.cli.values import natural_key
-from swarmlet.cli.wait.timeout import Patience, wait_timeout_flag
+from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
 
 if TYPE_CHECKING:
     from swarmlet.compose.project import Source
@@ -99,11 +99,11 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
     project = read(*_sources(files), read_file)
     try:
-        wanted = convert(project, name)
-        validate(project, wanted)
+        desired = convert(project, name)
+        validate(project, desired)
     finally:
         warn(project.warnings)
-    deploy_stack(options.connect(), wanted, given)
+    deploy_stack(options.connect(), desired, given)
 
 
 @stack.command("config")
@@ -175,7 +175,7 @@ def services(
 @BoolFlag.option("-d", "--detach", help="Do not wait for tasks to end, and keep the networks that they use")
 @wait_timeout_flag
 @click.pass_obj
-def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: Patience | None) -> None:
+def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: WaitTimeout | None) -> None:
     """Remove one or more stacks"""
     from swarmlet.cli.commands.stack.remove import remove_stacks
 

@@ -14,14 +14,16 @@ from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.requests import noun_of, stack_filter
+from swarmlet.cli.requests import kind_of, stack_filter
 from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.convergence import LOOK_AGAIN_SECONDS
+from swarmlet.cli.wait.convergence import REQUEUE_SECONDS
 from swarmlet.cli.wait.progress import Changes
-from swarmlet.cli.wait.timeout import INTERRUPTED, Patience
+from swarmlet.cli.wait.timeout import INTERRUPTED, WaitTimeout
 
 
-def remove_stacks(client: Client, stacks: Sequence[str], patience: Patience | None, *, detach: bool) -> None:
+def remove_stacks(
+    client: Client, stacks: Sequence[str], timeout: WaitTimeout | None, *, detach: bool
+) -> None:
     """Removes all objects of the stacks. Raises CliError at the end if some of them are left.
 
     Waits until the last task has ended, so that none runs beside what is deployed next; only then can
@@ -40,7 +42,7 @@ def remove_stacks(client: Client, stacks: Sequence[str], patience: Patience | No
         again = f"`swarmlet stack rm {' '.join(stacks)}`"
         every = [task for found in tasks.values() for task in found]
         try:
-            lost = _wait_for_end(client, every, patience, again=again)
+            lost = _wait_for_end(client, every, timeout, again=again)
         except KeyboardInterrupt:
             click.echo(
                 f"The tasks continue to end in the background: run {again} again to remove what is left"
@@ -72,19 +74,19 @@ def _remove_all_but_networks(client: Client, stack: str, networks: Sequence[pb.N
 
 
 def wait_for_former_tasks(
-    client: Client, stack: str, names: AbstractSet[str], patience: Patience | None, *, quiet: bool
+    client: Client, stack: str, names: AbstractSet[str], timeout: WaitTimeout | None, *, quiet: bool
 ) -> None:
     """Waits until the tasks of removed services with one of these names have ended."""
     if names:
         former = [task for task in _ending_tasks_of(client, stack) if task.service_name in names]
-        _wait_for_end(client, former, patience, again="the command", quiet=quiet)
+        _wait_for_end(client, former, timeout, again="the command", quiet=quiet)
 
 
 def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
     """Removes the objects, and prints which could not be removed. Returns whether all were."""
     is_clean = True
     for found in sorted(objects, key=lambda found: str(found.spec.name)):
-        word = noun_of(found)
+        word = kind_of(found)
         click.echo(f"Removing {word} {found.spec.name}")
         try:
             client.remove(type(found), found.id)
@@ -102,7 +104,7 @@ def _ending_tasks_of(client: Client, stack: str) -> Sequence[pb.Task]:
 
 
 def _wait_for_end(
-    client: Client, tasks: Sequence[pb.Task], patience: Patience | None, *, again: str, quiet: bool = False
+    client: Client, tasks: Sequence[pb.Task], timeout: WaitTimeout | None, *, again: str, quiet: bool = False
 ) -> Sequence[pb.Task]:
     """Waits until the tasks, of removed services, have ended.
 
@@ -114,13 +116,13 @@ def _wait_for_end(
     lost: dict[str, pb.Task] = {}
     left = {task.id: task for task in tasks}
     services = {task.service_id for task in tasks}
-    deadline = time.monotonic() + _grace_seconds(tasks) + (patience or Patience()).seconds
+    deadline = time.monotonic() + _grace_seconds(tasks) + (timeout or WaitTimeout()).seconds
     display = display_for(quiet=quiet)
     changes = Changes(client, list(services))
     nodes = _nodes(client)
     try:
         while left := _without_lost(left, nodes, lost, display):
-            responses = changes.next(LOOK_AGAIN_SECONDS)
+            responses = changes.next(REQUEUE_SECONDS)
             for response in responses:
                 _follow(left, response, services)
             if left and not responses:
@@ -145,10 +147,10 @@ def _without_lost(
 ) -> dict[str, pb.Task]:
     """The tasks whose nodes are not down; adds the others to `lost`, and prints their names."""
     down = {key for key, node in nodes.items() if node.status.state == pb.NODE_STATE_DOWN}
-    news = [task for key, task in tasks.items() if task.node_id in down and key not in lost]
-    if news:
-        lost.update((task.id, task) for task in news)
-        names = ", ".join(sorted(_name(task, nodes) for task in news))
+    updates = [task for key, task in tasks.items() if task.node_id in down and key not in lost]
+    if updates:
+        lost.update((task.id, task) for task in updates)
+        names = ", ".join(sorted(_name(task, nodes) for task in updates))
         # Otherwise, the countdown would overwrite this line.
         display.close()
         click.echo(f"Not waiting for {names}: the node is down", err=True)

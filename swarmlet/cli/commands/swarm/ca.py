@@ -28,7 +28,7 @@ from swarmlet.util.textfile import decode
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
 
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 """The pause between looks at the nodes, as in Docker."""
 FILE_BYTES_MAX = 64 * 1024
 WAITING_NAMES_MAX = 5
@@ -125,7 +125,7 @@ def _read(path: str, what: str) -> bytes:
 
 def _show(client: Client) -> None:
     """Prints the trusted root, which can be piped, and on stderr what a rotation waits for."""
-    standing = _look(client)
+    standing = _poll(client)
     if not standing.trusted:
         raise CliError("No CA information available")
     click.echo(standing.trusted.strip())
@@ -139,7 +139,7 @@ def _show(client: Client) -> None:
 
 
 @dataclass(frozen=True)
-class Standing:
+class RotationProgress:
     """How far the nodes are on the way to the desired root."""
 
     trusted: str
@@ -163,22 +163,22 @@ def _issuer(info: pb.TLSInfo) -> tuple[bytes, bytes]:
 def _names(nodes: Sequence[pb.Node]) -> str:
     from swarmlet.api.enum_names import word_of
 
-    told = [
+    reported = [
         f"{n.description.hostname or n.id} ({word_of(pb.NodeState, n.status.state)})"
         for n in nodes[:WAITING_NAMES_MAX]
     ]
-    more = len(nodes) - len(told)
-    return ", ".join([*told, f"{more} more"] if more else told)
+    more = len(nodes) - len(reported)
+    return ", ".join([*reported, f"{more} more"] if more else reported)
 
 
-def _look(client: Client) -> Standing:
+def _poll(client: Client) -> RotationProgress:
     cluster, nodes = client.get(pb.Cluster), client.find(pb.Node)
     wanted = cluster.tls_info
     desired = cluster.desired_root_pem or wanted.trust_root
     done = [n for n in nodes if _issuer(n.description.tls_info) == _issuer(wanted)]
     trusting = [n for n in nodes if n.description.tls_info.trust_root == desired]
     stuck = [n for n in nodes if n.status.state != pb.NODE_STATE_READY and not (n in done and n in trusting)]
-    return Standing(
+    return RotationProgress(
         trusted=wanted.trust_root,
         digest="sha256:" + hashlib.sha256(desired.encode()).hexdigest(),
         is_rotating=cluster.root_rotation_in_progress,
@@ -200,7 +200,7 @@ def _watch(client: Client, *, quiet: bool) -> None:
         display.prepare(name)
     try:
         while True:
-            standing = _look(client)
+            standing = _poll(client)
             display.show(_DIGEST, standing.digest)
             for name, count in ((_CERTIFICATES, standing.certified), (_ROOTS, standing.trusting)):
                 share = count / max(1, standing.total)
@@ -209,6 +209,6 @@ def _watch(client: Client, *, quiet: bool) -> None:
                 display.show(_WAITING, f"{standing.waiting}: start it again, or remove it from the swarm")
             if standing.is_done:
                 return
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
     finally:
         display.close()

@@ -20,7 +20,7 @@ from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.registry_auth import registry_auth
-from swarmlet.cli.requests import noun_of, warn
+from swarmlet.cli.requests import kind_of, warn
 from swarmlet.stack.references import refer_by_id
 
 _VXLAN_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
@@ -30,7 +30,7 @@ Spec = TypeVar("Spec", pb.NetworkSpec, pb.ConfigSpec, pb.ServiceSpec)
 
 
 @dataclass
-class Found:
+class ImportedSpecs:
     """The specs to create, with names where Docker has ids."""
 
     networks: list[pb.NetworkSpec] = field(default_factory=list)
@@ -38,7 +38,7 @@ class Found:
     services: list[pb.ServiceSpec] = field(default_factory=list)
 
 
-def recreate(client: Client, found: Found, *, with_registry_auth: bool) -> None:
+def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) -> None:
     """Creates everything whose name does not exist yet. Then raises CliError for all that was refused."""
     _check_secrets(found, client.find(pb.Secret))
     ids: dict[tuple[str, str], str] = {}
@@ -50,25 +50,25 @@ def recreate(client: Client, found: Found, *, with_registry_auth: bool) -> None:
                 if with_registry_auth:
                     container = spec.task_template.container_spec
                     container.pull_auth = registry_auth(container.image)
-            answer = client.create(spec)
+            response = client.create(spec)
         except CliError as error:
-            raise CliError(f"failed to create {noun_of(spec)} {spec.name}: {error}") from None
-        click.echo(f"Created {noun_of(spec)} {spec.name}")
-        warn(getattr(answer, "warnings", ()))
+            raise CliError(f"failed to create {kind_of(spec)} {spec.name}: {error}") from None
+        click.echo(f"Created {kind_of(spec)} {spec.name}")
+        warn(getattr(response, "warnings", ()))
 
     errors = failures_of(create, _missing(found.networks, client.find(pb.Network)))
     errors += failures_of(create, _missing(found.configs, client.find(pb.Config)))
     for kind in (pb.Network, pb.Secret, pb.Config):
         listed: Iterable[Any] = client.find(kind)
-        ids |= {(noun_of(kind), each.spec.name): each.id for each in listed}
+        ids |= {(kind_of(kind), each.spec.name): each.id for each in listed}
     errors += failures_of(create, _missing(found.services, client.find(pb.Service)))
     fail_with(errors)
 
 
-def _check_secrets(found: Found, present: Iterable[pb.Secret]) -> None:
+def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
     """Called before anything is created. Raises CliError that names all missing secrets."""
     used = {s.secret_name for each in found.services for s in each.task_template.container_spec.secrets}
-    missing = sorted(used - {secret.spec.name for secret in present})
+    missing = sorted(used - {secret.spec.name for secret in current})
     if missing:
         raise CliError(
             f"secrets that the services use are missing: {', '.join(missing)}; "
@@ -76,18 +76,18 @@ def _check_secrets(found: Found, present: Iterable[pb.Secret]) -> None:
         )
 
 
-def _missing(wanted: Iterable[Spec], present: Iterable[Any]) -> Iterator[Spec]:
-    names = {each.spec.name for each in present}
-    for spec in wanted:
+def _missing(desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:
+    names = {each.spec.name for each in current}
+    for spec in desired:
         if spec.name in names:
-            click.echo(f"{noun_of(spec).capitalize()} {spec.name} already exists")
+            click.echo(f"{kind_of(spec).capitalize()} {spec.name} already exists")
         else:
             yield spec
 
 
-def read(text: str) -> Found:
+def read(text: str) -> ImportedSpecs:
     """Raises CliError for text that is not the output of `docker inspect`, or is incomplete."""
-    found = Found()
+    found = ImportedSpecs()
     try:
         objects = list(_objects(text))
         networks = [each for each in objects if "Driver" in each]

@@ -117,13 +117,13 @@ def init(
         data_path_port=given["data_path_port"],
     )
     client = options.connect()
-    answer = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
+    response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
     to_unlock = get_unlock_key(client) if given["autolock"] else ""
-    warn(answer.warnings, "WARNING: ")
-    if answer.runtime_note:
-        click.echo(answer.runtime_note, err=True)
-    click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
-    _print_join_command("worker", answer.worker_join_token, answer.join_address)
+    warn(response.warnings, "WARNING: ")
+    if response.runtime_note:
+        click.echo(response.runtime_note, err=True)
+    click.echo(f"Swarm initialized: current node ({response.node_id}) is now a manager.\n")
+    _print_join_command("worker", response.worker_join_token, response.join_address)
     click.echo(
         "To add a manager to this swarm, run 'swarmlet swarm join-token manager' and follow the instructions."
     )
@@ -177,10 +177,10 @@ def join(
         availability=availability_of(availability or "active"),
     )
     client = options.connect()
-    answer = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
-    if answer.runtime_note:
-        click.echo(answer.runtime_note, err=True)
-    role = word_of(pb.NodeRole, answer.role)
+    response = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
+    if response.runtime_note:
+        click.echo(response.runtime_note, err=True)
+    role = word_of(pb.NodeRole, response.role)
     click.echo(f"This node joined a swarm as a {role}.")
 
 
@@ -327,6 +327,6 @@ def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_a
 def leave(options: GlobalOptions, force: bool) -> None:
     """Leave the swarm"""
     client = options.connect()
-    answer = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force))
-    warn(answer.warnings, "WARNING: ")
+    response = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force))
+    warn(response.warnings, "WARNING: ")
     click.echo("Node left the swarm.")

@@ -88,8 +88,12 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
     client = options.connect()
     hosts = hostnames(client)
     # By node: if the leader is lost, the next one asks all of them again.
-    answers = {answer.node_id: answer for answer in client.stream(client.control.DiskUsage, lambda: request)}
-    nodes = sorted(((hosts.get(i, i), answer) for i, answer in answers.items()), key=lambda each: each[0])
+    responses = {
+        response.node_id: response for response in client.stream(client.control.DiskUsage, lambda: request)
+    }
+    nodes = sorted(
+        ((hosts.get(i, i), response) for i, response in responses.items()), key=lambda each: each[0]
+    )
     disks = [{"Node": name, **_disk_row(node.disk)} for name, node in nodes if node.disk.size_bytes]
     if verbose:
         _write_items([(name, kind) for name, node in nodes for kind in node.kinds])
@@ -101,9 +105,9 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
         write_rows(disks, {"Node": "NODE", **_DISK_HEADERS})
     fail_with(
         [
-            f"no disk usage of node {hosts.get(node_id, node_id)}: {answer.error}"
-            for node_id, answer in answers.items()
-            if answer.error
+            f"no disk usage of node {hosts.get(node_id, node_id)}: {response.error}"
+            for node_id, response in responses.items()
+            if response.error
         ]
     )
 
@@ -191,12 +195,12 @@ def prune(
     errors: dict[str, str] = {}
     client = options.connect()
     hosts = hostnames(client)
-    for answer in client.stream(client.control.Prune, lambda: request):
-        hostname = hosts.get(answer.node_id, answer.node_id)
-        errors[answer.node_id] = answer.error and f"node {hostname} was not pruned: {answer.error}"
-        reclaimed_bytes += answer.reclaimed_bytes
+    for response in client.stream(client.control.Prune, lambda: request):
+        hostname = hosts.get(response.node_id, response.node_id)
+        errors[response.node_id] = response.error and f"node {hostname} was not pruned: {response.error}"
+        reclaimed_bytes += response.reclaimed_bytes
         for what in ("containers", "volumes", "images"):
-            if names := getattr(answer, what):
+            if names := getattr(response, what):
                 click.echo("\n".join([f"Deleted {what.capitalize()} on {hostname}:", *names, ""]))
     # After the containers: a stopped one may have been the last on its network.
     remove_unused(client, conditions)

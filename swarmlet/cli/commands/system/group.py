@@ -62,7 +62,7 @@ def backup(
     force: bool,
 ) -> None:
     """Save the state of the swarm in a file; on a manager"""
-    from swarmlet.node.backup import file_format as backupfile
+    from swarmlet.node.backup import file_format
 
     path = Path(args[0])
     flags = {"--insecure": insecure, "--unlock-key": unlock_key, "--passphrase-file": passphrase_file}
@@ -76,7 +76,9 @@ def backup(
     key = _present_unlock_key(client) if unlock_key else b""
     header, state, warnings = _fetch(client)
     try:
-        backupfile.write(path, backupfile.encode(header, state, passphrase, unlock_key=key), overwrite=force)
+        file_format.write(
+            path, file_format.encode(header, state, passphrase, unlock_key=key), overwrite=force
+        )
     except FileExistsError:
         raise CliError(f"{path} exists already; use --force to overwrite it") from None
     except OSError as error:
@@ -123,11 +125,11 @@ def restore(
     """Make a swarm from a backup, with this node as its only manager"""
     from swarmlet.ca import unlockkey
     from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.node.backup import file_format as backupfile
+    from swarmlet.node.backup import file_format
 
     path = Path(args[0])
     try:
-        sealed = backupfile.read(path)
+        sealed = file_format.read(path)
         if sealed.needs_unlock_key:
             state = sealed.open(unlock_key=unlockkey.from_text(read_unlock_key(unlock_key_file)))
         else:
@@ -136,13 +138,14 @@ def restore(
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from None
     client = options.connect()
-    requests = backupfile.restore_requests(sealed.header, state, advertise_addr or "")
-    answer = client.once(client.local.Restore, requests, TRANSFER_SECONDS)
+    requests = file_format.restore_requests(sealed.header, state, advertise_addr or "")
+    response = client.once(client.local.Restore, requests, TRANSFER_SECONDS)
     click.echo(
-        f"Swarm {sealed.header.cluster_id} restored: current node ({answer.node_id}) is now its manager.\n\n"
+        f"Swarm {sealed.header.cluster_id} restored: current node ({response.node_id}) is now its "
+        f"manager.\n\n"
         "Its former nodes reconnect by themselves if a manager has an address that they know;\n"
         "otherwise they have to leave and join again:\n\n"
-        f"    swarmlet swarm join --token {answer.worker_join_token} {answer.join_address}\n"
+        f"    swarmlet swarm join --token {response.worker_join_token} {response.join_address}\n"
     )
 
 
@@ -244,55 +247,55 @@ def info(options: GlobalOptions, template: str | None) -> None:
     from swarmlet.api.enum_names import word_of
 
     client = options.connect()
-    answer = client.read(client.local.Info, pb.SwarmInfoRequest())
-    state = word_of(pb.LocalNodeState, answer.local_node_state)
+    response = client.read(client.local.Info, pb.SwarmInfoRequest())
+    state = word_of(pb.LocalNodeState, response.local_node_state)
     if template:
         fields = Fields(
-            ServerVersion=answer.version,
-            Runtime=answer.runtime,
+            ServerVersion=response.version,
+            Runtime=response.runtime,
             Swarm=Fields(
-                NodeID=answer.node_id,
-                NodeAddr=answer.node_addr,
+                NodeID=response.node_id,
+                NodeAddr=response.node_addr,
                 LocalNodeState=state,
-                ControlAvailable=answer.control_available,
-                Error=answer.error,
-                Warnings=list(answer.warnings),
-                WithoutOverlays=answer.without_overlays,
-                Balancer=answer.balancer,
-                NetworkRepairs=dict(sorted(answer.network_repairs.items())),
-                SessionTransport=answer.session_transport,
-                Leader=answer.leader_id,
-                FeatureLevel=answer.feature_level,
-                Cluster={"ID": answer.cluster_id} if answer.cluster_id else None,
-                Managers=len(answer.managers),
-                RemoteManagers=[{"NodeID": m.node_id, "Addr": m.address} for m in answer.managers],
+                ControlAvailable=response.control_available,
+                Error=response.error,
+                Warnings=list(response.warnings),
+                WithoutOverlays=response.without_overlays,
+                Balancer=response.balancer,
+                NetworkRepairs=dict(sorted(response.network_repairs.items())),
+                SessionTransport=response.session_transport,
+                Leader=response.leader_id,
+                FeatureLevel=response.feature_level,
+                Cluster={"ID": response.cluster_id} if response.cluster_id else None,
+                Managers=len(response.managers),
+                RemoteManagers=[{"NodeID": m.node_id, "Addr": m.address} for m in response.managers],
             ),
         )
         click.echo(Template(template).render(fields))
         return
-    click.echo(f"Server Version: {answer.version}\nRuntime: {answer.runtime}\nSwarm: {state}")
+    click.echo(f"Server Version: {response.version}\nRuntime: {response.runtime}\nSwarm: {state}")
     if state not in ("inactive", "locked"):
-        _print_swarm(answer)
-    warn(answer.warnings, "WARNING: ")
+        _print_swarm(response)
+    warn(response.warnings, "WARNING: ")
 
 
-def _print_swarm(answer: pb.SwarmInfoResponse) -> None:
-    click.echo(f" NodeID: {answer.node_id}")
-    if answer.balancer:
-        click.echo(f" Balancer: {answer.balancer}")
-    if answer.without_overlays:
-        click.echo(f" No overlay networks: {answer.without_overlays}")
-    if answer.network_repairs:
-        repairs = (f"{kind}={count}" for kind, count in sorted(answer.network_repairs.items()))
+def _print_swarm(response: pb.SwarmInfoResponse) -> None:
+    click.echo(f" NodeID: {response.node_id}")
+    if response.balancer:
+        click.echo(f" Balancer: {response.balancer}")
+    if response.without_overlays:
+        click.echo(f" No overlay networks: {response.without_overlays}")
+    if response.network_repairs:
+        repairs = (f"{kind}={count}" for kind, count in sorted(response.network_repairs.items()))
         click.echo(f" Network Repairs: {' '.join(repairs)}")
-    if answer.error:
-        click.echo(f" Error: {answer.error}")
-    if answer.session_transport:
-        click.echo(f" Session Transport: {answer.session_transport}")
-    click.echo(f" Is Manager: {str(answer.control_available).lower()}")
-    if answer.control_available:
-        click.echo(f" ClusterID: {answer.cluster_id}\n Managers: {len(answer.managers)}")
-        click.echo(f" Leader: {answer.leader_id or 'none'}\n Feature Level: {answer.feature_level}")
-    click.echo(f" Node Address: {answer.node_addr}\n Manager Addresses:")
-    for manager in sorted(answer.managers, key=lambda m: str(m.address)):
+    if response.error:
+        click.echo(f" Error: {response.error}")
+    if response.session_transport:
+        click.echo(f" Session Transport: {response.session_transport}")
+    click.echo(f" Is Manager: {str(response.control_available).lower()}")
+    if response.control_available:
+        click.echo(f" ClusterID: {response.cluster_id}\n Managers: {len(response.managers)}")
+        click.echo(f" Leader: {response.leader_id or 'none'}\n Feature Level: {response.feature_level}")
+    click.echo(f" Node Address: {response.node_addr}\n Manager Addresses:")
+    for manager in sorted(response.managers, key=lambda m: str(m.address)):
         click.echo(f"  {manager.address}")

@@ -17,7 +17,7 @@ from swarmlet.cli.framework.completion import in_turn, names
 from swarmlet.cli.framework.flags import filter_flag, format_flag, template_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, tell_each, warn
+from swarmlet.cli.requests import filters_of, print_each, warn
 from swarmlet.cli.values import format_size
 
 if TYPE_CHECKING:
@@ -72,9 +72,9 @@ def _sizes(client: Client) -> dict[tuple[str, str], int]:
     """By node id and volume name; none of nodes that do not answer."""
     request = pb.DiskUsageRequest(verbose=True)
     return {
-        (answer.node_id, item.name): item.size_bytes
-        for answer in client.stream(client.control.DiskUsage, lambda: request)
-        for kind in answer.kinds
+        (response.node_id, item.name): item.size_bytes
+        for response in client.stream(client.control.DiskUsage, lambda: request)
+        for kind in response.kinds
         if kind.type == "Local Volumes"
         for item in kind.items
     }
@@ -137,7 +137,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
     def remove(name: str) -> None:
         list(client.stream(client.control.RemoveVolume, lambda: pb.RemoveVolumeRequest(name=name, node=node)))
 
-    tell_each(args, remove)
+    print_each(args, remove)
 
 
 @volume.command("claim", usage="[OPTIONS] VOLUME NODE", completes=in_turn(_complete, names("nodes")))
@@ -163,4 +163,4 @@ def release(options: GlobalOptions, args: tuple[str, ...], replica: int | None) 
         request = pb.ReleaseVolumeRequest(name=name, replica=replica or 0)
         warn(client.write(client.control.ReleaseVolume, request).warnings, "WARNING: ")
 
-    tell_each(args, release_one)
+    print_each(args, release_one)

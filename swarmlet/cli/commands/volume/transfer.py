@@ -54,12 +54,12 @@ def export(options: GlobalOptions, args: tuple[str, ...], node: str, output: str
     client = options.connect()
     request = pb.ExportVolumeRequest(name=args[0], node=node)
     has_begun = is_done = False
-    answers = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: not has_begun)
+    responses = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: not has_begun)
     with _output(output) as file:
-        for answer in answers:
-            has_begun, is_done = True, answer.is_done
-            warn(filter(None, [answer.warning]), "WARNING: ")
-            file.write(answer.data)
+        for response in responses:
+            has_begun, is_done = True, response.is_done
+            warn(filter(None, [response.warning]), "WARNING: ")
+            file.write(response.data)
         if not is_done:
             raise CliError("the export was interrupted: the archive is incomplete")
 
@@ -117,7 +117,7 @@ def import_archive(
                 yield pb.ImportVolumeRequest(data=chunk)
         except (OSError, EOFError, zlib.error) as error:
             errors.append(f"cannot read {source}: {error}")
-            answers.cancel()
+            responses.cancel()
 
     def attempt() -> Iterator[pb.ImportVolumeRequest]:
         nonlocal is_ready
@@ -129,11 +129,11 @@ def import_archive(
         file = os.fdopen(os.dup(0), "rb") if source == "-" else Path(source).open("rb")  # noqa: SIM115
     except OSError as error:
         raise CliError(f"cannot read {source}: {error.strerror}") from None
-    answers = client.stream(client.control.ImportVolume, attempt, may_repeat=lambda: not is_ready.is_set())
-    for answer in answers:
+    responses = client.stream(client.control.ImportVolume, attempt, may_repeat=lambda: not is_ready.is_set())
+    for response in responses:
         is_ready.set()
-        warn(filter(None, [answer.warning]), "WARNING: ")
-        if answer.is_done:
+        warn(filter(None, [response.warning]), "WARNING: ")
+        if response.is_done:
             click.echo(name)
             return
     raise CliError(errors[0] if errors else "the import was interrupted")
@@ -191,7 +191,7 @@ def move(
         and not service.HasField("job_status")
         and service.update_status.state not in paused
     ]
-    wait_for_services(client, services, patience=given["wait_timeout"], quiet=given["quiet"])
+    wait_for_services(client, services, timeout=given["wait_timeout"], quiet=given["quiet"])
 
 
 def _follow(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:

@@ -22,18 +22,18 @@ def part(assignments: pb.Assignments) -> bytes:
     return pb.ManagerMessage(assignments=assignments).SerializeToString()
 
 
-class SharedNews:
+class BroadcastLog:
     """Remembers which keys have changed at which revision, and a digest of what nodes are told of all keys.
 
     The digest does not depend on the order of changes: managers that tell the same have the same digest.
     """
 
     def __init__(
-        self, tell: Callable[[str, int], bytes], tell_digest: Callable[[bytes], pb.Assignments]
+        self, send: Callable[[str, int], bytes], send_digest: Callable[[bytes], pb.Assignments]
     ) -> None:
-        """`tell` updates a node on a key, from a revision that the node has; 0: it has none."""
-        self._tell = tell
-        self._tell_digest = tell_digest
+        """`send` updates a node on a key, from a revision that the node has; 0: it has none."""
+        self._notify = send
+        self._send_digest = send_digest
         self._digest = 0
         self._changes: deque[tuple[int, str]] = deque()
         self._complete_since = 0
@@ -49,9 +49,9 @@ class SharedNews:
             self._complete_since, _ = self._changes.popleft()
         self._made.clear()
 
-    def everything(self, told: Callable[[], Iterable[bytes]]) -> bytes:
-        """For a node that has nothing. `told` is called only after changes."""
-        return self._once("everything", lambda: [*told(), self._digest_part()])
+    def everything(self, sent: Callable[[], Iterable[bytes]]) -> bytes:
+        """For a node that has nothing. `sent` is called only after changes."""
+        return self._once("everything", lambda: [*sent(), self._digest_part()])
 
     def kept_by(self, digest: bytes, keep: Callable[[], pb.Assignments]) -> bytes | None:
         """The same for a node with this digest: what `keep` says. None: it must be sent everything."""
@@ -67,16 +67,16 @@ class SharedNews:
         if revision < self._complete_since:
             return None
         known = revision if takes_changes else 0
-        return self._once((revision, known), lambda: self._news(revision, known))
+        return self._once((revision, known), lambda: self._deltas(revision, known))
 
-    def _news(self, revision: int, known: int) -> list[bytes]:
+    def _deltas(self, revision: int, known: int) -> list[bytes]:
         keys: dict[str, None] = {}
         for changed, key in reversed(self._changes):
             if changed <= revision:
                 break
             keys[key] = None
-        news = [self._tell(key, known) for key in reversed(keys)]
-        return [*news, self._digest_part()] if news else []
+        delta = [self._notify(key, known) for key in reversed(keys)]
+        return [*delta, self._digest_part()] if delta else []
 
     def _once(self, what: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
         made = self._made.get(what)
@@ -88,7 +88,7 @@ class SharedNews:
         return self._digest.to_bytes(_DIGEST_BYTES, "big")
 
     def _digest_part(self) -> bytes:
-        return part(self._tell_digest(self._digest_bytes()))
+        return part(self._send_digest(self._digest_bytes()))
 
 
 def _number(thing: bytes) -> int:

@@ -1,9 +1,9 @@
 """The endpoint table: which tasks serve published ports and networks. Each node gets the part that it needs.
 
 Kept by the dispatcher, with one entry per service that publishes ingress ports or is on an overlay, and one
-per guest (see `assignments.standalone_containers`). Only entries that may have changed are computed again.
-`refresh` returns the tasks that have left the table, because their shutdown has to wait. What many nodes are
-sent is serialised once, see `assignments.broadcast_log`.
+per standalone container (see `assignments.standalone_containers`). Only entries that may have changed are
+computed again. `refresh` returns the tasks that have left the table, because their shutdown has to wait. What
+many nodes are sent is serialised once, see `assignments.broadcast_log`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Collection, Mapping
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
-from swarmlet.manager.dispatcher.assignments.broadcast_log import SharedNews, part
+from swarmlet.manager.dispatcher.assignments import standalone_containers
+from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, part
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_of, endpoints_of, is_ingress
 from swarmlet.store.tables import Tables
 
@@ -32,7 +32,7 @@ class ClusterEndpointTable:
         self.revision = 1
         self._entries: dict[str, _Entry] = {}
         self._services_on: dict[str, dict[str, None]] = {}
-        self._for_all = SharedNews(self._tell_to_all, lambda digest: pb.Assignments(services_digest=digest))
+        self._for_all = BroadcastLog(self._send_to_all, lambda digest: pb.Assignments(services_digest=digest))
 
     @property
     def service_ids(self) -> Collection[str]:
@@ -55,7 +55,10 @@ class ClusterEndpointTable:
 
     def is_near(self, view: Tables, service_id: str, node_id: str) -> bool:
         """Whether the node is on a network of the service. False if all nodes are told of the service."""
-        return any(guests.is_on(view, node_id, network_id) for network_id in self.networks_of(service_id))
+        return any(
+            standalone_containers.is_on(view, node_id, network_id)
+            for network_id in self.networks_of(service_id)
+        )
 
     def services_on(self, network_id: str) -> Collection[str]:
         """The services on the network, without those that all nodes are told of."""
@@ -74,20 +77,20 @@ class ClusterEndpointTable:
             digest, lambda: pb.Assignments(kept_service_ids=filter(self.is_for_all, self._entries))
         )
 
-    def news_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
+    def deltas_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
         """Changes since `revision` to services that all nodes are told of. None: too long ago.
 
         `takes_changes` says whether the node understands ServiceEndpointsChange.
         """
         return self._for_all.since(revision, takes_changes=takes_changes)
 
-    def news_of(self, service_id: str, revision: int) -> bytes:
+    def deltas_of(self, service_id: str, revision: int) -> bytes:
         """Updates a node that has the service's entry as of `revision`; 0: it has none."""
         return self._entries[service_id].since(revision)
 
-    def _tell_to_all(self, service_id: str, revision: int) -> bytes:
+    def _send_to_all(self, service_id: str, revision: int) -> bytes:
         if self.is_for_all(service_id):
-            return self.news_of(service_id, revision)
+            return self.deltas_of(service_id, revision)
         return part(pb.Assignments(removed_service_ids=[service_id]))
 
     # ---- what changes
@@ -147,7 +150,7 @@ class ClusterEndpointTable:
             for network_id in new.networks or ():
                 self._services_on.setdefault(network_id, {})[service_id] = None
         if any(entry is not None and entry.networks is None for entry in (old, new)):
-            self._for_all.note(self.revision, service_id, gone=_told_to_all(old), new=_told_to_all(new))
+            self._for_all.note(self.revision, service_id, gone=_sent_to_all(old), new=_sent_to_all(new))
         return before - after
 
 
@@ -212,7 +215,7 @@ class _Entry:
         return b"".join(missed) if len(missed) <= max(1, len(self.endpoints)) else self.whole()
 
 
-def _told_to_all(entry: _Entry | None) -> list[bytes]:
+def _sent_to_all(entry: _Entry | None) -> list[bytes]:
     """The parts of the entry that the digest covers."""
     if entry is None or entry.networks is not None:
         return []

@@ -9,7 +9,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.port_targets import routed_ports, targets_in_task
 from swarmlet.api.tasktemplates import context_for, expand
-from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.store.tables import Tables
 
 _HOSTNAME_TEMPLATE_MAX = 1024
@@ -22,8 +22,8 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
     Tasks that still run when their service is gone, or publishes nothing any more, stay
     in it until they have ended: they serve the connections that they hold.
     """
-    if service_id.startswith(networks.GUEST_PREFIX):
-        return guests.entry_of(view, service_id)
+    if service_id.startswith(networks.STANDALONE_PREFIX):
+        return standalone_containers.entry_of(view, service_id)
     entry = pb.ServiceEndpoints(service_id=service_id)
     service = view.services.get(service_id)
     if service is not None:
@@ -43,7 +43,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
 def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.TaskEndpoint | None:
     """A task's part of its service's entry; None while the task cannot be reached."""
     task = view.tasks.get(task_id)
-    if task is None or not _is_told(view, task):
+    if task is None or not _is_sent(view, task):
         return None
     is_reachable = bool(entry.ports or entry.networks)
     if not is_reachable and not any(a.addresses for a in task.networks_attachments):
@@ -113,12 +113,12 @@ def is_ingress(view: Tables, network_id: str) -> bool:
     return network is not None and network.spec.ingress
 
 
-def _is_told(view: Tables, task: pb.Task) -> bool:
-    node = view.nodes.get(task.node_id) if _may_be_told(task) else None
+def _is_sent(view: Tables, task: pb.Task) -> bool:
+    node = view.nodes.get(task.node_id) if _may_be_sent(task) else None
     return node is not None and node.status.state != pb.NODE_STATE_DOWN
 
 
-def _may_be_told(task: pb.Task) -> bool:
+def _may_be_sent(task: pb.Task) -> bool:
     if takes_connections(task):
         return True
     # A task that is starting may call others, which must be able to answer, but not through ingress.
@@ -162,7 +162,7 @@ def _has_begun(task: pb.Task) -> bool:
 
 def endpoint_facts(task: pb.Task) -> object:
     """What the entry of the task's service depends on."""
-    if not _may_be_told(task):
+    if not _may_be_sent(task):
         return None
     is_serving = task.status.state == pb.TASK_STATE_RUNNING
     return (

@@ -10,8 +10,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from swarmlet.api import networks, pb
-from swarmlet.manager.dispatcher.assignments import change_filters as facts
-from swarmlet.manager.dispatcher.assignments import standalone_containers as guests
+from swarmlet.manager.dispatcher.assignments import change_filters, standalone_containers
 from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpointTable
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
 from swarmlet.store.store import Store
@@ -35,7 +34,7 @@ class ShownNetworks:
         former = self._shown.get(network_id)
         if former is not None and former[0] is stored:
             return former[1]
-        shown = facts.shown_network(stored)
+        shown = change_filters.shown_network(stored)
         if former is not None and former[1] == shown:
             shown = former[1]
         self._shown[network_id] = stored, shown
@@ -43,12 +42,12 @@ class ShownNetworks:
 
     def keys(self) -> bytes:
         """The overlay keys, serialised."""
-        told = pb.OverlayKeys()
+        sent = pb.OverlayKeys()
         cluster = self._store.view.cluster()
         if cluster is not None:
-            told.CopyFrom(cluster.overlay_keys)
-            told.ClearField("rotated_at")
-        return told.SerializeToString()
+            sent.CopyFrom(cluster.overlay_keys)
+            sent.ClearField("rotated_at")
+        return sent.SerializeToString()
 
 
 class Source(Protocol):
@@ -58,11 +57,11 @@ class Source(Protocol):
     networks: ShownNetworks
 
 
-class TooOld(Exception):
+class ResyncRequired(Exception):
     """What the agent has missed is not known any more: it has to be told everything."""
 
 
-class Surroundings:
+class NetworkAssignments:
     def __init__(self, node_id: str, source: Source, hello: pb.Hello) -> None:
         self._node_id = node_id
         self._source = source
@@ -75,25 +74,25 @@ class Surroundings:
         self._networks: dict[str, tuple[pb.Network, bytes]] = {}
         """What the agent was told: what all nodes are told of the network, and the node's own share."""
         self.on: set[str] = set()
-        """The networks on which the node had a task or a guest when it was last told."""
+        """The networks on which the node had a task or a standalone container when it was last told."""
         self._addresses_revision: int | None = None
         """None: no addresses were told."""
         self._overlay_keys = b""
 
-    def tell_all(self, assignments: pb.Assignments) -> list[bytes]:
+    def send_all(self, assignments: pb.Assignments) -> list[bytes]:
         """Fills `assignments`; returns what else belongs to the message, as parts of it."""
         view = self._source.store.view
         self._services.clear()
         self._networks.clear()
         self.on.clear()
         self._overlay_keys = b""
-        self._tell_networks(assignments, self._known_networks(view))
-        self._tell_overlay_keys(assignments)
+        self._send_networks(assignments, self._known_networks(view))
+        self._send_overlay_keys(assignments)
         self._table_revision = self._source.table.revision
         table, digest = self._source.table, self._services_digest
         parts = [table.kept_by(digest) or table.everything_for_all()]
         near = {i: None for network_id in self.on for i in self._source.table.services_on(network_id)}
-        parts.extend(self._tell_services(assignments, near, 0))
+        parts.extend(self._send_services(assignments, near, 0))
         self._addresses_revision = None
         if self._is_attached():
             addresses = self._source.addresses
@@ -102,7 +101,7 @@ class Surroundings:
         self._services_digest = self._nodes_digest = b""
         return parts
 
-    def tell(
+    def notify(
         self,
         assignments: pb.Assignments,
         *,
@@ -110,13 +109,13 @@ class Surroundings:
         networks_changed: Iterable[str],
         services_changed: Iterable[str],
     ) -> list[bytes]:
-        """Like `tell_all`, but only what these changes may have made different from what the agent has.
+        """Like `send_all`, but only what these changes may have made different from what the agent has.
 
-        `services_changed` are without those that all nodes are told of. Raises TooOld.
+        `services_changed` are without those that all nodes are told of. Raises ResyncRequired.
         """
         table = self._source.table
         since = self._table_revision
-        parts = [self.tell_news()]
+        parts = [self.send_deltas()]
         touched = dict.fromkeys(networks_changed)
         for task_id in tasks_changed:
             task = self._source.store.view.tasks.get(task_id)
@@ -125,49 +124,51 @@ class Surroundings:
             touched.update(dict.fromkeys([a.network.id for a in attachments] or self._networks))
         affected = dict.fromkeys(services_changed)
         if touched:
-            for network_id in self._tell_networks(assignments, touched):
+            for network_id in self._send_networks(assignments, touched):
                 # Whether the node must know them depends on whether it is on the network.
                 affected.update(dict.fromkeys(table.services_on(network_id)))
-            self._tell_overlay_keys(assignments)
+            self._send_overlay_keys(assignments)
         if affected:
-            parts.extend(self._tell_services(assignments, affected, since))
+            parts.extend(self._send_services(assignments, affected, since))
         return [part for part in parts if part]
 
-    def tell_news(self) -> bytes:
-        """Changes that all nodes are told of, as a part of the message. Raises TooOld."""
-        news = b""
+    def send_deltas(self) -> bytes:
+        """Changes that all nodes are told of, as a part of the message. Raises ResyncRequired."""
+        delta = b""
         table, since = self._source.table, self._table_revision
         if since != table.revision:
             self._table_revision = table.revision
-            for_all = table.news_for_all(since, takes_changes=self._takes_changes)
+            for_all = table.deltas_for_all(since, takes_changes=self._takes_changes)
             if for_all is None:
-                raise TooOld
-            news = for_all
+                raise ResyncRequired
+            delta = for_all
         if self._addresses_revision != self._source.addresses.revision:
-            news += self._tell_addresses()
-        return news
+            delta += self._send_addresses()
+        return delta
 
     def _is_attached(self) -> bool:
         own = self._source.store.view.nodes.get(self._node_id)
         return own is not None and networks.is_attached(own)
 
-    def _tell_addresses(self) -> bytes:
-        addresses, told = self._source.addresses, self._addresses_revision
-        if self._is_attached() != (told is not None):
+    def _send_addresses(self) -> bytes:
+        addresses, sent = self._source.addresses, self._addresses_revision
+        if self._is_attached() != (sent is not None):
             # Everything that it is told depends on that.
-            raise TooOld
-        if told is None:
+            raise ResyncRequired
+        if sent is None:
             return b""
         self._addresses_revision = addresses.revision
-        news = addresses.since(told)
-        if news is None:
-            raise TooOld
-        return news
+        delta = addresses.since(sent)
+        if delta is None:
+            raise ResyncRequired
+        return delta
 
     def _known_networks(self, view: Tables) -> list[str]:
         found: list[str] = []
         if self._is_attached():
-            found.extend(n.id for n in view.networks if n.spec.ingress or networks.takes_guests(n))
+            found.extend(
+                n.id for n in view.networks if n.spec.ingress or networks.takes_standalone_containers(n)
+            )
         for task in view.tasks.find("node", self._node_id):
             found.extend(a.network.id for a in task.networks_attachments)
         return [network_id for network_id in dict.fromkeys(found) if self._needs(view, network_id)]
@@ -176,16 +177,16 @@ class Surroundings:
         network = view.networks.get(network_id)
         if network is None or not networks.is_allocated(network):
             return False
-        if (network.spec.ingress or networks.takes_guests(network)) and self._is_attached():
+        if (network.spec.ingress or networks.takes_standalone_containers(network)) and self._is_attached():
             return True
-        return guests.is_on(view, self._node_id, network_id)
+        return standalone_containers.is_on(view, self._node_id, network_id)
 
-    def _tell_networks(self, assignments: pb.Assignments, network_ids: Iterable[str]) -> list[str]:
+    def _send_networks(self, assignments: pb.Assignments, network_ids: Iterable[str]) -> list[str]:
         """Returns those that the node has joined or left."""
         changed = []
         view = self._source.store.view
         for network_id in network_ids:
-            is_on = guests.is_on(view, self._node_id, network_id)
+            is_on = standalone_containers.is_on(view, self._node_id, network_id)
             if is_on != (network_id in self.on):
                 self.on ^= {network_id}
                 changed.append(network_id)
@@ -193,32 +194,32 @@ class Surroundings:
                 if self._networks.pop(network_id, None) is not None:
                     assignments.removed_network_ids.append(network_id)
                 continue
-            shown, share = self._source.networks.get(network_id), self._share(view, network_id)
-            if shown is None or self._networks.get(network_id) == (shown, share):
+            shown, block = self._source.networks.get(network_id), self._share(view, network_id)
+            if shown is None or self._networks.get(network_id) == (shown, block):
                 continue
-            self._networks[network_id] = shown, share
-            told = assignments.networks.add()
-            told.CopyFrom(shown)
-            if share:
-                told.share.MergeFromString(share)
+            self._networks[network_id] = shown, block
+            sent = assignments.networks.add()
+            sent.CopyFrom(shown)
+            if block:
+                sent.share.MergeFromString(block)
         return changed
 
-    def _tell_overlay_keys(self, assignments: pb.Assignments) -> None:
+    def _send_overlay_keys(self, assignments: pb.Assignments) -> None:
         """Sends them if they have changed, and only to a node that is on an encrypted network."""
-        told = (network for network_id, (network, _) in self._networks.items() if network_id in self.on)
-        wanted = self._source.networks.keys() if any(networks.is_encrypted(each) for each in told) else b""
-        if wanted != self._overlay_keys:
-            self._overlay_keys = wanted
-            assignments.overlay_keys.MergeFromString(wanted)
+        sent = (network for network_id, (network, _) in self._networks.items() if network_id in self.on)
+        desired = self._source.networks.keys() if any(networks.is_encrypted(each) for each in sent) else b""
+        if desired != self._overlay_keys:
+            self._overlay_keys = desired
+            assignments.overlay_keys.MergeFromString(desired)
             assignments.overlay_keys.SetInParent()
 
     def _share(self, view: Tables, network_id: str) -> bytes:
         own = view.nodes.get(self._node_id)
-        shares = own.shares if own is not None else ()
-        share = next((share for share in shares if share.network_id == network_id), None)
-        return b"" if share is None else share.SerializeToString()
+        blocks = own.shares if own is not None else ()
+        block = next((block for block in blocks if block.network_id == network_id), None)
+        return b"" if block is None else block.SerializeToString()
 
-    def _tell_services(
+    def _send_services(
         self, assignments: pb.Assignments, service_ids: Iterable[str], since: int
     ) -> list[bytes]:
         """For services that not all nodes are told of; the others are told separately."""
@@ -228,7 +229,7 @@ class Surroundings:
             if table.is_near(self._source.store.view, service_id, self._node_id):
                 knows = self._takes_changes and service_id in self._services
                 self._services.add(service_id)
-                parts.append(table.news_of(service_id, since if knows else 0))
+                parts.append(table.deltas_of(service_id, since if knows else 0))
             elif service_id in self._services:
                 self._services.discard(service_id)
                 if not table.is_for_all(service_id):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import networks, pb
-from swarmlet.manager.dispatcher.assignments.broadcast_log import SharedNews, part
+from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, part
 
 
 class NodeAddresses:
@@ -11,43 +11,43 @@ class NodeAddresses:
 
     def __init__(self) -> None:
         self.revision = 1
-        self._told: dict[str, bytes] = {}
-        self._news = SharedNews(self._tell, lambda digest: pb.Assignments(nodes_digest=digest))
+        self._sent: dict[str, bytes] = {}
+        self._deltas = BroadcastLog(self._notify, lambda digest: pb.Assignments(nodes_digest=digest))
 
     def refresh(self, node_id: str, node: pb.Node | None) -> bool:
         """Returns whether other nodes must be told."""
-        told = None
+        sent = None
         if node is not None and networks.is_attached(node):
             address = pb.NodeAddress(
                 node_id=node_id,
                 address=node.status.addr,
                 ingress_address=next(iter(node.ingress.addresses), ""),
             )
-            told = part(pb.Assignments(nodes=[address]))
-        if self._told.get(node_id) == told:
+            sent = part(pb.Assignments(nodes=[address]))
+        if self._sent.get(node_id) == sent:
             return False
-        former = self._told.pop(node_id, None)
-        if told is not None:
-            self._told[node_id] = told
+        former = self._sent.pop(node_id, None)
+        if sent is not None:
+            self._sent[node_id] = sent
         self.revision += 1
-        self._news.note(self.revision, node_id, gone=filter(None, [former]), new=filter(None, [told]))
+        self._deltas.note(self.revision, node_id, gone=filter(None, [former]), new=filter(None, [sent]))
         return True
 
     @property
     def node_ids(self) -> list[str]:
-        return list(self._told)
+        return list(self._sent)
 
     def everything(self) -> bytes:
         """A part of a ManagerMessage, as `since`."""
-        return self._news.everything(self._told.values)
+        return self._deltas.everything(self._sent.values)
 
     def kept_by(self, digest: bytes) -> bytes | None:
         """As `ClusterEndpointTable.kept_by`."""
-        return self._news.kept_by(digest, lambda: pb.Assignments(keeps_nodes=True))
+        return self._deltas.kept_by(digest, lambda: pb.Assignments(keeps_nodes=True))
 
     def since(self, revision: int) -> bytes | None:
         """None: too long ago; everything must be sent."""
-        return self._news.since(revision)
+        return self._deltas.since(revision)
 
-    def _tell(self, node_id: str, _revision: int) -> bytes:
-        return self._told.get(node_id) or part(pb.Assignments(removed_node_ids=[node_id]))
+    def _notify(self, node_id: str, _revision: int) -> bytes:
+        return self._sent.get(node_id) or part(pb.Assignments(removed_node_ids=[node_id]))

@@ -1,8 +1,9 @@
-"""Guests in the endpoint table: containers on attachable networks that do not belong to a task.
+"""Standalone containers in the endpoint table: containers on attachable networks that do not belong to a
+task.
 
 Used by the dispatcher. Each has an entry of its own, like a service with one endpoint and no virtual IP. A
-node's guests count only if their addresses are in the node's own share, so no node can take over an address
-of another.
+node's standalone containers count only if their addresses are in the node's own share, so no node can take
+over an address of another.
 """
 
 from __future__ import annotations
@@ -15,65 +16,72 @@ from swarmlet.store.tables import Tables
 _SHORT_ID = 12
 
 
-def guests_of(node: pb.Node) -> Iterator[pb.Guest]:
-    """The node's guests with a valid address: at most one for each address of its shares."""
+def standalone_of(node: pb.Node) -> Iterator[pb.Guest]:
+    """The node's standalone containers with a valid address: at most one for each address of its shares."""
     if not node.description.guests:
         return
     free = {(share.network_id, a) for share in node.shares for a in networks.addresses_of(share)}
-    for guest in node.description.guests:
-        place = (guest.network_id, guest.address)
+    for standalone in node.description.guests:
+        place = (standalone.network_id, standalone.address)
         if place in free:
             free.remove(place)
-            yield guest
+            yield standalone
 
 
 def entry_ids(node: object) -> list[str]:
-    """The ids of the entries of a node's guests."""
+    """The ids of the entries of a node's standalone containers."""
     if not isinstance(node, pb.Node):
         return []
-    return [f"{networks.GUEST_PREFIX}{node.id}/{guest.endpoint_id}" for guest in guests_of(node)]
+    return [
+        f"{networks.STANDALONE_PREFIX}{node.id}/{standalone.endpoint_id}"
+        for standalone in standalone_of(node)
+    ]
 
 
 def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
-    """A guest's entry as the store has it now; None if the guest cannot be reached."""
-    node_id, _, endpoint_id = entry_id.removeprefix(networks.GUEST_PREFIX).partition("/")
+    """A standalone container's entry as the store has it now; None if the standalone container cannot be
+    reached.
+    """
+    node_id, _, endpoint_id = entry_id.removeprefix(networks.STANDALONE_PREFIX).partition("/")
     node = view.nodes.get(node_id)
     if node is None or node.status.state == pb.NODE_STATE_DOWN:
         return None
-    guest = next((guest for guest in guests_of(node) if guest.endpoint_id == endpoint_id), None)
-    network = view.networks.get(guest.network_id) if guest is not None else None
-    if guest is None or network is None or not networks.takes_guests(network):
+    standalone = next(
+        (standalone for standalone in standalone_of(node) if standalone.endpoint_id == endpoint_id), None
+    )
+    network = view.networks.get(standalone.network_id) if standalone is not None else None
+    if standalone is None or network is None or not networks.takes_standalone_containers(network):
         return None
     entry = pb.ServiceEndpoints(
         service_id=entry_id,
-        service_name=guest.name or endpoint_id[:_SHORT_ID],
+        service_name=standalone.name or endpoint_id[:_SHORT_ID],
         mode=pb.ENDPOINT_MODE_DNSRR,
     )
-    names = [*guest.aliases, guest.container_id[:_SHORT_ID]]
-    entry.networks.add(network_id=guest.network_id, aliases=dict.fromkeys(filter(None, names)))
+    names = [*standalone.aliases, standalone.container_id[:_SHORT_ID]]
+    entry.networks.add(network_id=standalone.network_id, aliases=dict.fromkeys(filter(None, names)))
     endpoint = entry.endpoints.add(task_id=endpoint_id, node_id=node_id, state=pb.ENDPOINT_STATE_ACTIVE)
-    place = endpoint.networks.add(network_id=guest.network_id, addresses=[guest.address])
+    place = endpoint.networks.add(network_id=standalone.network_id, addresses=[standalone.address])
     shares = [share for share in node.shares if share.network_id == network.id]
-    if any(guest.address6 in networks.ipv6_addresses_of(share, network) for share in shares):
-        place.addresses.append(guest.address6)
+    if any(standalone.address6 in networks.ipv6_addresses_of(share, network) for share in shares):
+        place.addresses.append(standalone.address6)
     return entry
 
 
 def is_on(view: Tables, node_id: str, network_id: str) -> bool:
-    """Whether the node has a task or a guest on the network."""
+    """Whether the node has a task or a standalone container on the network."""
     if view.tasks.count("node_network", (node_id, network_id)) > 0:
         return True
     node = view.nodes.get(node_id)
-    return node is not None and any(guest.network_id == network_id for guest in guests_of(node))
+    return node is not None and any(standalone.network_id == network_id for standalone in standalone_of(node))
 
 
 def facts_of(node: pb.Node) -> object:
-    """What the entries of a node's guests, and what it is told of networks, depend on."""
+    """What the entries of a node's standalone containers, and what it is told of networks, depend on."""
     return list(node.shares), list(node.description.guests)
 
 
 def networks_with(node: object) -> Iterator[str]:
-    """The networks of which the node has a share, or says that it has guests."""
+    """The networks of which the node has a share, or says that it has standalone containers."""
     if isinstance(node, pb.Node):
         yield from (share.network_id for share in node.shares)
-        yield from (guest.network_id for guest in node.description.guests)
+        yield from (standalone.network_id for standalone in node.description.guests)

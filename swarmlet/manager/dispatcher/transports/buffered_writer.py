@@ -53,11 +53,11 @@ class MessageConnection(Connection):
 
     def _write_on(self) -> None:
         while self._left and not self._is_paused:
-            piece, room = [], PIECE_BYTES
-            while self._left and room:
+            piece, capacity = [], PIECE_BYTES
+            while self._left and capacity:
                 part = self._left.popleft()
-                if len(part) > room:
-                    self._left.appendleft(part[room:])
-                piece.append(part[:room])
-                room -= len(piece[-1])
+                if len(part) > capacity:
+                    self._left.appendleft(part[capacity:])
+                piece.append(part[:capacity])
+                capacity -= len(piece[-1])
             self._transport.write(b"".join(piece))

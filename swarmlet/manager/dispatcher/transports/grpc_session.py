@@ -69,7 +69,7 @@ async def _read(dispatcher: Dispatcher, session: Session, incoming: AsyncIterato
 class _Mailbox(asyncio.Queue[bytes | None]):
     """Holds a session's messages until `hold_session` sends them. None is the end.
 
-    Implements `session.Outlet`.
+    Implements `session.MessageSink`.
     """
 
     @property

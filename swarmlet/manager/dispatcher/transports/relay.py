@@ -18,9 +18,9 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotLeader, SwarmletError
-from swarmlet.manager.dispatcher import validation as claims
+from swarmlet.manager.dispatcher import validation
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Outlet, Session, begun
+from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, MessageSink, Session, begun
 from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
 from swarmlet.raft.node import RaftNode
 from swarmlet.transport.bootstrap import RELAY_PROTOCOL
@@ -84,24 +84,24 @@ class Relay:
         return has_link or len(self.dispatcher.store.view.nodes) >= self._nodes_min
 
     async def open(
-        self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | RelayedSession | None:
         """Begins a session with the leader, which may be this manager; waits up to 2 s for one to be elected.
 
         In a small swarm it must be this one. Parameters, errors and None are those of `Dispatcher.open`.
         """
         try:
-            return await self.dispatcher.open(node_id, peer_address, first, outlet)
+            return await self.dispatcher.open(node_id, peer_address, first, sink)
         except NotLeader:
             if not self.is_wanted:
                 raise
-        claims.check_hello(first.hello)
+        validation.check_hello(first.hello)
         link = await self._current_link()
         if link is None:
-            return await self.dispatcher.open(node_id, peer_address, first, outlet)
+            return await self.dispatcher.open(node_id, peer_address, first, sink)
         # Thousands of agents may have waited for this link.
         return await begun(
-            self.dispatcher.store.pacer, partial(link.open, node_id, peer_address, first, outlet)
+            self.dispatcher.store.pacer, partial(link.open, node_id, peer_address, first, sink)
         )
 
     async def run(self) -> None:
@@ -175,13 +175,13 @@ class Relay:
 class RelayedSession:
     """An agent's session, as seen by the manager that relays it."""
 
-    def __init__(self, number: int, link: _Link, outlet: Outlet) -> None:
+    def __init__(self, number: int, link: _Link, sink: MessageSink) -> None:
         self.closed = asyncio.Event()
         self.error: SwarmletError | None = None
         """What it was closed with."""
         self._number = number
         self._link = link
-        self._outlet = outlet
+        self._sink = sink
         self._is_full = False
 
     def receive(self, message: bytes) -> None:
@@ -189,7 +189,7 @@ class RelayedSession:
         report = self._link.report
         if message == HEARTBEAT:
             if not self._is_full:
-                self._outlet.send(HEARTBEAT_ACK)
+                self._sink.send(HEARTBEAT_ACK)
             report.heartbeats.append(self._number)
             self._link.report_soon(HEARTBEATS_SECONDS)
         elif message[:1] == _APPLIED_TAG:
@@ -206,14 +206,14 @@ class RelayedSession:
 
     def speak(self) -> None:
         """Call when the agent has read its earlier messages."""
-        if self._is_full and not self._outlet.is_full:
+        if self._is_full and not self._sink.is_full:
             self._is_full = False
             self._link.report.free.append(self._number)
             self._link.report_soon()
 
-    def tell(self, head: bytes, tail: bytes) -> None:
-        self._outlet.send(head, tail)
-        if self._outlet.is_full and not self._is_full:
+    def notify(self, head: bytes, tail: bytes) -> None:
+        self._sink.send(head, tail)
+        if self._sink.is_full and not self._is_full:
             self._is_full = True
             self._link.report.full.append(self._number)
             self._link.report_soon()
@@ -248,12 +248,14 @@ class _Link(Connection):
         self.accepted: asyncio.Future[None] = self._loop.create_future()
         """Done once the other side has said that it leads."""
 
-    def open(self, node_id: str, peer_address: str, first: pb.AgentMessage, outlet: Outlet) -> RelayedSession:
+    def open(
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
+    ) -> RelayedSession:
         """Raises NotLeader when the link was lost meanwhile."""
         if not self.is_open:
             raise NotLeader(self._address)
         number = next(self._numbers)
-        self._sessions[number] = session = RelayedSession(number, self, outlet)
+        self._sessions[number] = session = RelayedSession(number, self, sink)
         self.report.hellos.add(
             session=number, node_id=node_id, peer_address=peer_address, first=first.SerializeToString()
         )
@@ -357,7 +359,7 @@ class _Link(Connection):
         for number, head in zip(order.sessions, heads, strict=False):
             # A session may have ended meanwhile.
             if (session := self._sessions.get(number)) is not None:
-                session.tell(head, tail)
+                session.notify(head, tail)
 
     def _end(self, numbers: Iterable[int], reason: SwarmletError) -> None:
         if isinstance(reason, NotLeader) and not reason.leader_address:

@@ -82,7 +82,7 @@ class _Link(Connection):
         self._sessions: dict[int, _Relayed] = {}
         self._accepting: asyncio.Task[None] | None = None
         self._watching: asyncio.TimerHandle | None = None
-        self._looks_unheard = 0
+        self._polls_unheard = 0
         self._orders: list[pb.RelayOrder] = []
         self._order_of: dict[tuple[bytes, bool, bool], int] = {}
         """By how the messages end, whether they have beginnings of their own, and are the last ones."""
@@ -109,8 +109,8 @@ class _Link(Connection):
 
     def _watch(self) -> None:
         """Closes the link of a manager that hangs, so that its agents can move before they count as DOWN."""
-        self._looks_unheard += 1
-        if self._looks_unheard > SILENT_BEATS:
+        self._polls_unheard += 1
+        if self._polls_unheard > SILENT_BEATS:
             log.warning(
                 "closing the link of a relaying manager that has gone silent", manager=self.manager.node_id
             )
@@ -119,7 +119,7 @@ class _Link(Connection):
         self._watching = self._loop.call_later(BEAT_SECONDS, self._watch)
 
     def data_received(self, data: bytes) -> None:
-        self._looks_unheard = 0
+        self._polls_unheard = 0
         try:
             for frame in self._frames.feed(data):
                 report = pb.RelayReport.FromString(frame)
@@ -194,7 +194,7 @@ class _Link(Connection):
 
     # ---- to the other manager
 
-    def tell(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
+    def notify(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
         """`head` is None if the message has no beginning of its own."""
         if not self._orders:
             self._loop.call_soon(self._send)
@@ -237,7 +237,7 @@ class _Link(Connection):
 
 
 class _Relayed:
-    """One agent's session. Implements `session.Outlet`."""
+    """One agent's session. Implements `session.MessageSink`."""
 
     def __init__(self, number: int, link: _Link) -> None:
         self.pauses = 0
@@ -253,13 +253,13 @@ class _Relayed:
             first = pb.AgentMessage.FromString(hello.first)
             session = await self._dispatcher.open(hello.node_id, hello.peer_address, first, self)
         except SwarmletError as error:
-            self._say_why(error)
+            self._send_close_reason(error)
             return
         except Exception:
             log.exception("the session of an agent failed", node=hello.node_id)
             session = None
         if session is None:
-            self._say_why(None)
+            self._send_close_reason(None)
             return
         self.session = session
         if session.closed.is_set():
@@ -315,20 +315,20 @@ class _Relayed:
         if parts[0].startswith(_SESSION_TAG):
             parts = (*parts, self._link.links.leader)
         if len(parts) == 1:
-            self._link.tell(self._number, None, parts[0])
+            self._link.notify(self._number, None, parts[0])
         else:
-            self._link.tell(self._number, parts[0], parts[1] if len(parts) == 2 else b"".join(parts[1:]))
+            self._link.notify(self._number, parts[0], parts[1] if len(parts) == 2 else b"".join(parts[1:]))
 
     def end(self) -> None:
         session, self.session = self.session, None
         if session is None:
             # `open` then calls this again.
             return
-        self._say_why(session.error)
+        self._send_close_reason(session.error)
 
-    def _say_why(self, error: Exception | None) -> None:
+    def _send_close_reason(self, error: Exception | None) -> None:
         if not self._link.is_open:
             return
         reason = error if isinstance(error, SwarmletError) else Unavailable(ENDED)
-        self._link.tell(self._number, None, end_because(reason), is_end=True)
+        self._link.notify(self._number, None, end_because(reason), is_end=True)
         self._link.forget(self._number)

@@ -73,7 +73,7 @@ class AgentStreams:
 
 
 class _Stream(MessageConnection):
-    """Implements `session.Outlet`."""
+    """Implements `session.MessageSink`."""
 
     def __init__(self, peer: Peer, peer_address: str, streams: AgentStreams) -> None:
         super().__init__()
@@ -152,7 +152,7 @@ class _Stream(MessageConnection):
         except Exception:
             log.exception("the session of an agent failed", node=self.node_id)
         finally:
-            self._say_goodbye(reason)
+            self._send_goodbye(reason)
             self._streams.ended(self)
 
     async def _hold_session(self, first: pb.AgentMessage) -> None:
@@ -178,7 +178,7 @@ class _Stream(MessageConnection):
         """Tells who leads, and waits for the next hello."""
         self._has_served = True
         self._first = self._loop.create_future()
-        self._say_why(reason)
+        self._send_close_reason(reason)
         self._go_on_reading()
 
     def _go_on_reading(self) -> None:
@@ -186,12 +186,12 @@ class _Stream(MessageConnection):
             raise Unavailable("the connection was lost")
         self._transport.resume_reading()
 
-    def _say_why(self, reason: SwarmletError) -> None:
+    def _send_close_reason(self, reason: SwarmletError) -> None:
         self.send(end_because(reason))
 
-    def _say_goodbye(self, reason: SwarmletError) -> None:
+    def _send_goodbye(self, reason: SwarmletError) -> None:
         if self.is_open:
-            self._say_why(reason)
+            self._send_close_reason(reason)
             self._transport.close()
             # Closing alone would wait for the other side to agree.
             self._loop.call_later(GOODBYE_SECONDS, self._transport.abort)

@@ -26,14 +26,14 @@ API_VERSION_MIN: Final[Version] = (1, 41)
 """The oldest version with all that this code needs: Docker Engine 20.10."""
 API_VERSION_MAX: Final[Version] = (1, 51)
 """The newest version that this code supports; newer engines still support it, unless they say otherwise."""
-ASK_SECONDS_MAX: Final = 20.0
+REQUEST_TIMEOUT_SECONDS: Final = 20.0
 """The timeout for asking the version: an engine that has just started is slow."""
-CONNECT_SECONDS_MAX: Final = 5.0
+CONNECT_TIMEOUT_SECONDS: Final = 5.0
 HEADER_BYTES_MAX: Final = 64 * 1024
 _REFUSAL_LENGTH_MAX = 300
 
 
-class SpokenVersions(NamedTuple):
+class ApiVersions(NamedTuple):
     oldest: Version
     newest: Version
 
@@ -101,14 +101,16 @@ class Connection:
         seconds_max: float | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Yields any response, including errors. Without a limit it waits as long as the caller does."""
-        timeout = aiohttp.ClientTimeout(total=seconds_max, sock_connect=seconds_max or CONNECT_SECONDS_MAX)
+        timeout = aiohttp.ClientTimeout(
+            total=seconds_max, sock_connect=seconds_max or CONNECT_TIMEOUT_SECONDS
+        )
         url = URL(self._origin + target, encoded=True)
         try:
             response = await self._session.request(
                 method, url, headers=list(headers), data=data, timeout=timeout, allow_redirects=False
             )
         except (aiohttp.ClientError, OSError) as error:
-            raise unavailable(self.url, error, seconds_max or CONNECT_SECONDS_MAX) from error
+            raise unavailable(self.url, error, seconds_max or CONNECT_TIMEOUT_SECONDS) from error
         async with response:
             yield response
 
@@ -120,18 +122,18 @@ class Connection:
         An HTTP client cannot do it: it reads beyond the response's header and loses those bytes.
         """
         loop = asyncio.get_running_loop()
-        reader = _LastingReader()
+        reader = _DrainingReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         server = URL(self._origin)
         try:
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 transport, _ = await (
                     loop.create_connection(lambda: protocol, server.host or "", server.port or 0)
                     if self._path is None
                     else loop.create_unix_connection(lambda: protocol, str(self._path))
                 )
         except OSError as error:
-            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+            raise unavailable(self.url, error, CONNECT_TIMEOUT_SECONDS) from error
         lines = [
             f"{method} {target} HTTP/1.1",
             "Host: docker",
@@ -146,7 +148,7 @@ class Connection:
         await self._session.close()
 
 
-class _LastingReader(asyncio.StreamReader):
+class _DrainingReader(asyncio.StreamReader):
     """Keeps the data received so far when the connection ends with an error.
 
     That happens when the engine closes the connection without having read all input.
@@ -164,10 +166,10 @@ def message_of(body: bytes) -> str:
         return body.decode(errors="replace").strip()
 
 
-async def documents(answer: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
+async def documents(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
     """The JSON objects of a stream as they come: one a line, of any length."""
     unfinished = b""
-    async for chunk in answer.content.iter_any():
+    async for chunk in response.content.iter_any():
         *lines, unfinished = (unfinished + chunk).split(b"\n")
         for line in filter(bytes.strip, lines):
             yield json.loads(line)
@@ -184,29 +186,29 @@ async def agreed_version(url: str) -> Version:
     return min(newest, max(oldest, API_VERSION_MAX))
 
 
-async def spoken_versions(url: str) -> SpokenVersions:
+async def spoken_versions(url: str) -> ApiVersions:
     """The API versions that the engine supports. Raises EngineUnavailable."""
     connection = Connection(url)
     try:
         # Without a version in the path, since any may be refused.
-        async with connection.request("GET", "/version", seconds_max=ASK_SECONDS_MAX) as answer:
-            text = await answer.text(errors="replace")
+        async with connection.request("GET", "/version", seconds_max=REQUEST_TIMEOUT_SECONDS) as response:
+            text = await response.text(errors="replace")
     except (aiohttp.ClientError, OSError) as error:
-        raise unavailable(url, error, ASK_SECONDS_MAX) from error
+        raise unavailable(url, error, REQUEST_TIMEOUT_SECONDS) from error
     finally:
         await connection.close()
-    if answer.status != 200:
-        words = " ".join((text or answer.reason or "").split())[:_REFUSAL_LENGTH_MAX]
+    if response.status != 200:
+        words = " ".join((text or response.reason or "").split())[:_REFUSAL_LENGTH_MAX]
         raise EngineUnavailable(f"the Docker Engine at {url} answers with an error: {words}")
-    if answer.headers.get("Server", "").startswith("Swarmlet/"):
+    if response.headers.get("Server", "").startswith("Swarmlet/"):
         raise EngineUnusable(
             f"the server at {url} is a swarmlet daemon, not a Docker Engine; unset DOCKER_HOST, "
             "or name the engine's address with --docker-host"
         )
     try:
-        said: dict[str, Any] = json.loads(text)
-        oldest = said.get("MinAPIVersion") or written(API_VERSION_MIN)
-        return SpokenVersions(_numbers(oldest), _numbers(said["ApiVersion"]))
+        reported: dict[str, Any] = json.loads(text)
+        oldest = reported.get("MinAPIVersion") or written(API_VERSION_MIN)
+        return ApiVersions(_numbers(oldest), _numbers(reported["ApiVersion"]))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise EngineUnusable(
             f"the server at {url} is not a Docker Engine; name its address with --docker-host"

@@ -23,7 +23,7 @@ from swarmlet.registry import credentials
 from swarmlet.runtime.base import LogRecord
 from swarmlet.runtime.docker.api.client import Client, pull_image
 from swarmlet.runtime.docker.api.connection import (
-    CONNECT_SECONDS_MAX,
+    CONNECT_TIMEOUT_SECONDS,
     Connection,
     EngineRefused,
     EngineUnavailable,
@@ -42,8 +42,8 @@ CALLS_MAX: Final = 8
 """How many run at once, each in a thread; the others wait."""
 LONG_CALLS_MAX: Final = 16
 PULLS_MAX: Final = 32
-CALL_SECONDS_MAX: Final = 120.0
-LONG_CALL_SECONDS_MAX: Final = 3600.0
+CALL_TIMEOUT_SECONDS: Final = 120.0
+LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 """The timeout for slow requests, and between two progress messages of a pull."""
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
@@ -89,12 +89,12 @@ class Engine:
 
     async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """The method's result: `await engine.call(APIClient.kill, container_id, "SIGTERM")`."""
-        return await self._run(self._calls, CALL_SECONDS_MAX, lambda api: method(api, *args, **options))
+        return await self._run(self._calls, CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
     async def call_long(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Like `call`, for requests that may take minutes: no other call waits for them."""
         return await self._run(
-            self._long_calls, LONG_CALL_SECONDS_MAX, lambda api: method(api, *args, **options)
+            self._long_calls, LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options)
         )
 
     async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
@@ -151,7 +151,7 @@ class Engine:
         if auth and not config:
             _log.warning("registry credentials of a service are malformed and not used")
         await self._run(
-            self._pulls, LONG_CALL_SECONDS_MAX, lambda api: pull_image(api, image, config, progressed)
+            self._pulls, LONG_CALL_TIMEOUT_SECONDS, lambda api: pull_image(api, image, config, progressed)
         )
 
     async def logs(
@@ -159,11 +159,11 @@ class Engine:
     ) -> AsyncGenerator[LogRecord, None]:
         """Lines with the engine's times. The log also ends, without an error, when the connection breaks."""
 
-        async def read(asked: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
-            async with self._stream(f"/containers/{container}/logs", _log_parameters(asked)) as answer:
+        async def read(requested: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
+            async with self._stream(f"/containers/{container}/logs", _log_parameters(requested)) as response:
                 records = terminal_records if tty else framed_records
                 try:
-                    async for record in records(answer.content, with_details=asked.details):
+                    async for record in records(response.content, with_details=requested.details):
                         yield record
                 except (aiohttp.ClientError, OSError) as error:
                     _log.debug("a log ended early", container=container, error=str(error))
@@ -182,12 +182,12 @@ class Engine:
         with ExitStack() as unless_taken:
             unless_taken.callback(writer.close)
             try:
-                answer = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
+                response = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
             except (OSError, EOFError, asyncio.LimitOverrunError) as error:
-                raise unavailable(self.url, error, CALL_SECONDS_MAX) from error
-            status = int(answer[0].split()[1])
+                raise unavailable(self.url, error, CALL_TIMEOUT_SECONDS) from error
+            status = int(response[0].split()[1])
             if status not in (101, 200):
-                raise EngineRefused(status, await _refused(reader, answer))
+                raise EngineRefused(status, await _refused(reader, response))
             unless_taken.pop_all()
         return reader, writer
 
@@ -244,7 +244,7 @@ class Engine:
                     )
                 yield response
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unavailable(self.url, error, CONNECT_SECONDS_MAX) from error
+            raise unavailable(self.url, error, CONNECT_TIMEOUT_SECONDS) from error
 
     async def _read_events(self) -> None:
         loop = asyncio.get_running_loop()
@@ -253,13 +253,13 @@ class Engine:
         filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
         while True:
             try:
-                async with self._stream("/events", {"filters": filters}) as answer:
+                async with self._stream("/events", {"filters": filters}) as response:
                     pause_seconds = _RECONNECT_SECONDS
                     self._has_events.set()
                     # Called by the loop, so that an exception in them does not end the stream.
                     loop.call_soon(self._connected, True)
                     try:
-                        async for event in documents(answer):
+                        async for event in documents(response):
                             loop.call_soon(self._event, event)
                     finally:
                         loop.call_soon(self._connected, False)
@@ -290,8 +290,8 @@ async def _refused(reader: asyncio.StreamReader, head: list[bytes]) -> str:
     """The engine's error message, read from the body that follows `head`."""
     lengths = [line.partition(b":")[2] for line in head if line.lower().startswith(b"content-length:")]
     length = min(int(lengths[0]), _REASON_BYTES_MAX) if lengths else _REASON_BYTES_MAX
-    said = b""
+    reported = b""
     with suppress(OSError, EOFError, TimeoutError):
-        async with asyncio.timeout(CONNECT_SECONDS_MAX):
-            said = await (reader.readexactly(length) if lengths else reader.read(length))
-    return message_of(said) or head[0].decode(errors="replace")
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            reported = await (reader.readexactly(length) if lengths else reader.read(length))
+    return message_of(reported) or head[0].decode(errors="replace")

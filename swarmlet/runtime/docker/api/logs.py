@@ -79,8 +79,8 @@ class _Line:
         time, _, data = message.partition(b" ")
         details: dict[str, str] = {}
         if with_details:
-            told, _, data = data.partition(b" ")
-            pairs = (pair.partition("=") for pair in told.decode("ascii", "replace").split(",") if pair)
+            reported, _, data = data.partition(b" ")
+            pairs = (pair.partition("=") for pair in reported.decode("ascii", "replace").split(",") if pair)
             details = {unquote_plus(key): unquote_plus(value) for key, _, value in pairs}
         try:
             # Nanoseconds are more than a datetime holds: they are cut off.
@@ -132,24 +132,24 @@ async def whole_lines(
     """Options that make the engine, whose `tail` counts parts of lines, send enough whole lines."""
     if options.tail <= 0:
         return options
-    asked = pb.LogOptions()
-    asked.CopyFrom(options)
-    asked.follow = False
+    requested = pb.LogOptions()
+    requested.CopyFrom(options)
+    requested.follow = False
     # One more, as the first may have lost its beginning.
-    asked.tail = options.tail + 1
+    requested.tail = options.tail + 1
     while True:
         last: collections.deque[int] = collections.deque(maxlen=options.tail)
         lines = parts = 0
-        async for record in read(asked):
+        async for record in read(requested):
             last.append(_weight(record))
             lines += 1
             parts += last[-1]
-        if lines > options.tail or parts < asked.tail:
+        if lines > options.tail or parts < requested.tail:
             break
-        asked.tail *= 4
-    asked.follow = options.follow
-    asked.tail = max(options.tail, sum(last))
-    return asked
+        requested.tail *= 4
+    requested.follow = options.follow
+    requested.tail = max(options.tail, sum(last))
+    return requested
 
 
 def _weight(record: LogRecord) -> int:

@@ -18,8 +18,8 @@ STARTED = pb.ExecOutput(started=pb.ExecStarted(task_id="t"))
 
 
 def test_exec_passes_streams_and_exit_code_through(daemon: FakeDaemon) -> None:
-    said = [pb.ExecOutput(stdout=b"out\xff"), pb.ExecOutput(stderr=b"err"), pb.ExecOutput(exit_code=42)]
-    daemon.outputs = [STARTED, *said]
+    output = [pb.ExecOutput(stdout=b"out\xff"), pb.ExecOutput(stderr=b"err"), pb.ExecOutput(exit_code=42)]
+    daemon.outputs = [STARTED, *output]
 
     result = daemon.run(
         *("service", "exec", "-e", "A=b", "-e", "UNSET", "-u", "me", "-w", "/tmp", "web.2", "ls", "-l"),
@@ -27,9 +27,9 @@ def test_exec_passes_streams_and_exit_code_through(daemon: FakeDaemon) -> None:
     )
 
     assert (result.exit_code, result.stdout_bytes, result.stderr) == (42, b"out\xff", "err")
-    (asked,) = daemon.asked(pb.ExecRequest)
-    assert asked.reference == "web.2"
-    assert asked.spec == pb.ExecSpec(command=["ls", "-l"], env=["A=b"], user="me", dir="/tmp")
+    (requested,) = daemon.asked(pb.ExecRequest)
+    assert requested.reference == "web.2"
+    assert requested.spec == pb.ExecSpec(command=["ls", "-l"], env=["A=b"], user="me", dir="/tmp")
 
 
 def test_a_detached_command_is_left_to_itself(daemon: FakeDaemon, tmp_path: Path) -> None:
@@ -41,9 +41,9 @@ def test_a_detached_command_is_left_to_itself(daemon: FakeDaemon, tmp_path: Path
     result = daemon.run("service", "exec", *flags, "web", "sleep", "9")
 
     assert (result.exit_code, result.output) == (0, "")
-    (asked,) = daemon.asked(pb.ExecRequest)
-    assert (asked.spec.detach, asked.spec.privileged, asked.spec.stdin) == (True, True, False)
-    assert list(asked.spec.env) == ["B=file", "A=flag"]
+    (requested,) = daemon.asked(pb.ExecRequest)
+    assert (requested.spec.detach, requested.spec.privileged, requested.spec.stdin) == (True, True, False)
+    assert list(requested.spec.env) == ["B=file", "A=flag"]
 
 
 def test_a_command_is_asked_for_again_only_before_it_began(daemon: FakeDaemon) -> None:
@@ -115,7 +115,7 @@ def test_stats_of_a_node_that_is_no_longer_heard_from_are_dropped(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its tasks run elsewhere by then."""
-    monkeypatch.setattr(stats, "SILENT_SECONDS_MAX", 0)
+    monkeypatch.setattr(stats, "SILENT_TIMEOUT_SECONDS", 0)
     daemon.stats = [
         pb.ServiceStatsResponse(stats=pb.NodeStats(node_id=node_id, tasks=[pb.TaskStats(name="web.1")]))
         for node_id in NODE_IDS
@@ -210,12 +210,12 @@ def test_disk_usage_is_shown_item_by_item(daemon: FakeDaemon) -> None:
     ]
     daemon.disk_usage = [pb.NodeDiskUsage(node_id=NODE_IDS[0], kinds=kinds)]
 
-    said = daemon.run("system", "df", "--verbose").stdout
+    output = daemon.run("system", "df", "--verbose").stdout
 
-    rows = [line.split() for line in said.splitlines()]
+    rows = [line.split() for line in output.splitlines()]
     assert ["one", "host:5000/web", "1", "a" * 12, "3kB", "1kB", "2kB", "0"] in rows
     assert ["one", "data", "2", "5B"] in rows
-    assert "Containers space usage:\n" in said and "Build cache usage: 7B\n" in said
+    assert "Containers space usage:\n" in output and "Build cache usage: 7B\n" in output
     assert daemon.asked(pb.DiskUsageRequest) == [pb.DiskUsageRequest(verbose=True)]
 
 

@@ -295,8 +295,8 @@ def test_update_shows_the_unlock_key_only_when_it_turns_autolock_on(cluster: Fak
 
     assert first.stdout == "Swarm updated.\n" + HOW_TO_UNLOCK.format("SWMKEY-1-k")
     assert again.stdout == off.stdout == "Swarm updated.\n"
-    asked = [r.spec.encryption_config.auto_lock_managers for r in cluster.asked(pb.UpdateClusterRequest)]
-    assert asked == [True, True, False]
+    requested = [r.spec.encryption_config.auto_lock_managers for r in cluster.asked(pb.UpdateClusterRequest)]
+    assert requested == [True, True, False]
 
 
 def test_unlock_key_is_shown_and_rotated(cluster: FakeDaemon) -> None:

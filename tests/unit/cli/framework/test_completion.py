@@ -110,9 +110,9 @@ def test_the_script_for_a_shell_works_in_it(shell: str, populated: FakeDaemon, t
         "SWARMLET_HOST": str(populated.socket),
     }
 
-    said = subprocess.run(
+    output = subprocess.run(
         [shell, "-c", PRESSED[shell]], env=environment, capture_output=True, text=True, check=True
     )
 
-    assert said.stdout.split() == ["one", "two"], said.stderr
+    assert output.stdout.split() == ["one", "two"], output.stderr
     assert populated.asked(pb.ListNodesRequest)

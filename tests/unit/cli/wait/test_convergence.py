@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.revision import Revision
 from swarmlet.cli.wait.convergence import NotConverged
-from swarmlet.cli.wait.timeout import Patience, parse_wait_timeout
+from swarmlet.cli.wait.timeout import WaitTimeout, parse_wait_timeout
 from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task
 from tests.unit.cli.watched import Watched
 
@@ -226,7 +226,7 @@ def test_a_command_that_fails_after_a_moment_has_not_converged() -> None:
 
 
 def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
-    watched = Watched(patience=Patience(60))
+    watched = Watched(timeout=WaitTimeout(60))
     reason = "No such image: " + 30 * "very/" + "long:1"
     watched.see(service(replicas=1), task(1, pb.TASK_STATE_REJECTED, identifier="t0", err=reason))
     for attempt in range(1, 7):
@@ -252,7 +252,7 @@ def test_a_command_that_ends_at_once_is_told_as_what_it_is() -> None:
 
 
 def test_what_no_node_can_take_ends_the_wait_and_is_told_meanwhile() -> None:
-    watched = Watched(patience=Patience(60))
+    watched = Watched(timeout=WaitTimeout(60))
     reason = (
         "no suitable node (scheduling constraints not satisfied on 3 nodes: node.labels.disk==ssd, "
         "node.labels.zone==east (1 node))"
@@ -270,7 +270,7 @@ def test_what_no_node_can_take_ends_the_wait_and_is_told_meanwhile() -> None:
 
 
 def test_progress_renews_the_patience() -> None:
-    watched = Watched(patience=Patience(60))
+    watched = Watched(timeout=WaitTimeout(60))
     watched.see(service(replicas=2), *(task(n, PENDING, node="", err="no room") for n in (1, 2)))
     watched.see(task(1), after=50)
 
@@ -282,7 +282,7 @@ def test_progress_renews_the_patience() -> None:
 def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_otherwise() -> None:
     pulling = task(1, pb.TASK_STATE_PREPARING)
     pulling.status.message = "pulling image big:1"
-    patient, impatient = Watched(), Watched(patience=parse_wait_timeout("5m"))
+    patient, impatient = Watched(), Watched(timeout=parse_wait_timeout("5m"))
 
     for watched in (patient, impatient):
         watched.see(service(replicas=1), pulling)
@@ -295,7 +295,7 @@ def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_oth
 
 
 def test_an_update_that_pauses_between_tasks_is_no_lack_of_progress() -> None:
-    watched = Watched(version=6, revision=2, patience=parse_wait_timeout("10s"))
+    watched = Watched(version=6, revision=2, timeout=parse_wait_timeout("10s"))
     watched.see(
         updating(pb.UPDATE_STATE_UPDATING), task(1, identifier="n", revision=2, image="nginx:2"), task(2)
     )
@@ -449,7 +449,7 @@ def test_a_task_stays_where_its_node_suits_the_new_constraints() -> None:
     [("90", 90, "1m30s"), ("2m", 120, "2m"), ("1h", 3600, "1h"), ("0", float("inf"), "")],
 )
 def test_the_patience_is_a_duration_or_seconds(text: str, seconds: float, shown: str) -> None:
-    patience = parse_wait_timeout(text)
+    timeout = parse_wait_timeout(text)
 
-    assert patience.seconds == seconds
-    assert not shown or str(patience) == shown
+    assert timeout.seconds == seconds
+    assert not shown or str(timeout) == shown

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.wait import published_ports as publication
+from swarmlet.cli.wait import published_ports
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, seen, service, task
 
 
 @pytest.fixture(autouse=True)
 def running(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publication, "PUBLISHED_SECONDS_MAX", 1.0)
-    monkeypatch.setattr(publication, "LISTENING_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(published_ports, "PUBLISHED_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(published_ports, "LISTENING_TIMEOUT_SECONDS", 0.1)
     daemon.nodes = [pb.Node(id=NODE_IDS[0], description=pb.NodeDescription(hostname="alpha"))]
     daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
 
@@ -23,8 +23,8 @@ def create(daemon: FakeDaemon, *findings: pb.NetworkFinding) -> tuple[int, str]:
     daemon.watch = [seen(published, task(1), snapshot=True)]
     daemon.diagnosis = [pb.DiagnoseNetworksResponse(diagnosis=pb.NetworkDiagnosis(findings=findings))]
     result = daemon.run("service", "create", "-q", "--name", "web", "-p", "8080:80", "nginx")
-    (*_, asked) = daemon.asked(pb.DiagnoseNetworksRequest)
-    assert (asked.reference, asked.published_ports) == (SERVICE_ID, True)
+    (*_, requested) = daemon.asked(pb.DiagnoseNetworksRequest)
+    assert (requested.reference, requested.published_ports) == (SERVICE_ID, True)
     return result.exit_code, result.stderr
 
 
@@ -46,7 +46,7 @@ def test_that_no_task_listens_is_told_and_no_failure(daemon: FakeDaemon) -> None
 def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publication, "LISTENING_SECONDS_MAX", 3.0)
+    monkeypatch.setattr(published_ports, "LISTENING_TIMEOUT_SECONDS", 3.0)
     finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
 
     assert create(daemon, finding) == (0, "Warning: nothing listens; listen\n")

@@ -108,7 +108,7 @@ async def test_facts_know_tasks_nodes_own_addresses_and_containers_that_no_task_
 
 async def test_only_the_leader_collects_reports() -> None:
     desk = make_desk(FRONT)
-    desk.agreement.elect("another")
+    desk.consensus.elect("another")
 
     with pytest.raises(NotLeader):
         await diagnosed(desk)

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.control.diagnostics.findings import FINDINGS_MAX, find_faults
-from swarmlet.control.diagnostics.network_state import Facts, NamedService, NetworkIP, Resident
+from swarmlet.control.diagnostics.network_state import AddressOwner, NamedService, NetworkIP, NetworkState
 from tests.builders import NOW, a_network, a_node
 from tests.fuzz.mutate import mutate_encoded
 
@@ -33,8 +33,8 @@ class Swarm:
 
     nodes: dict[str, pb.Node] = field(default_factory=dict)
     reports: dict[str, pb.NodeNetworkReport] = field(default_factory=dict)
-    before: Facts = field(default_factory=Facts)
-    after: Facts = field(default_factory=Facts)
+    before: NetworkState = field(default_factory=NetworkState)
+    after: NetworkState = field(default_factory=NetworkState)
 
     def findings(self, network_ids: Sequence[str] = (FRONT, INGRESS)) -> list[pb.NetworkFinding]:
         return find_faults(self.before, self.after, network_ids, list(self.reports.values()))
@@ -54,7 +54,9 @@ class Swarm:
         for probe in (*self.probes(one, other), *self.probes(other, one)):
             probe.answered, probe.bytes_tried, probe.bytes_answered = False, 0, 0
 
-    def mend_residents(self, change: Callable[[NetworkIP, Resident], Resident | None]) -> Facts:
+    def mend_residents(
+        self, change: Callable[[NetworkIP, AddressOwner], AddressOwner | None]
+    ) -> NetworkState:
         changed = {address: change(address, resident) for address, resident in self.after.residents.items()}
         return replace(self.after, residents={p: r for p, r in changed.items() if r is not None})
 
@@ -67,9 +69,9 @@ def swarm() -> Swarm:
     }
     residents = {}
     for slot, node in enumerate(NODES, 1):
-        residents[NetworkIP(FRONT, TASK_AT[node])] = Resident(f"web.{slot}", node, "web-id", "web")
-        residents[NetworkIP(INGRESS, INGRESS_AT[node])] = Resident(f"the ingress of {node}", node)
-    facts = Facts(
+        residents[NetworkIP(FRONT, TASK_AT[node])] = AddressOwner(f"web.{slot}", node, "web-id", "web")
+        residents[NetworkIP(INGRESS, INGRESS_AT[node])] = AddressOwner(f"the ingress of {node}", node)
+    facts = NetworkState(
         nodes,
         {FRONT: a_network("front", id=FRONT), INGRESS: a_network("ingress", id=INGRESS, ingress=True)},
         residents,
@@ -100,9 +102,9 @@ def _report(node: str) -> pb.NodeNetworkReport:
     for other in NODES:
         if other != node:
             report.nodes.add(node_id=other, address="192.0.2.9", answered=True)
-    asked = {"network_id": FRONT, "from_address": TASK_AT[node], "service_id": "web-id"}
-    report.names.add(**asked, name="web", addresses=[VIP])
-    report.names.add(**asked, name="tasks.web", addresses=sorted(TASK_AT.values()))
+    requested = {"network_id": FRONT, "from_address": TASK_AT[node], "service_id": "web-id"}
+    report.names.add(**requested, name="web", addresses=[VIP])
+    report.names.add(**requested, name="tasks.web", addresses=sorted(TASK_AT.values()))
     return of
 
 
@@ -124,7 +126,7 @@ def test_a_container_that_drops_tcp_from_its_own_node_too_is_no_sign_of_a_broken
             probe.tcp_answered = False
     assert [each.kind for each in swarm.findings()] == ["tcp-dropped"]
     neighbour = NetworkIP(FRONT, "10.0.0.9")
-    residents = {**swarm.after.residents, neighbour: Resident("container probe", "two")}
+    residents = {**swarm.after.residents, neighbour: AddressOwner("container probe", "two")}
     swarm.before = swarm.after = replace(swarm.after, residents=residents)
 
     swarm.report("two").probes.add(
@@ -161,8 +163,8 @@ def test_a_node_that_is_down_is_said_and_does_not_hide_the_others(swarm: Swarm) 
 def test_a_daemon_that_cannot_be_asked_is_told_from_a_node_that_is_down(swarm: Swarm) -> None:
     swarm.reports["two"] = pb.NodeNetworkReport(node_id="two", error="it did not answer within 20 s")
 
-    (said,) = swarm.said()
-    assert said == "no-report two * the node's daemon could not be queried: it did not answer within 20 s"
+    (output,) = swarm.said()
+    assert output == "no-report two * the node's daemon could not be queried: it did not answer within 20 s"
 
 
 def test_a_node_that_was_removed_meanwhile_is_left_out(swarm: Swarm) -> None:
@@ -321,8 +323,8 @@ def test_nodes_that_do_not_reach_each_other_in_any_way_are_not_told_of_a_port(sw
         for probe in swarm.report(node).nodes:
             probe.answered &= probe.node_id != other
 
-    (said,) = swarm.said()
-    assert said.startswith("unreachable one * one (192.0.2.1) and two (192.0.2.2) do not reach each other")
+    (output,) = swarm.said()
+    assert output.startswith("unreachable one * one (192.0.2.1) and two (192.0.2.2) do not reach each other")
 
 
 def test_a_path_on_which_only_encrypted_packets_are_lost_is_told_from_one_that_loses_all(
@@ -353,8 +355,8 @@ def test_a_container_that_nobody_reaches_is_said_once(swarm: Swarm) -> None:
         for probe in (*swarm.probes(node, "two"), *swarm.probes("two", node)):
             probe.answered &= probe.network_id != FRONT
 
-    (said,) = swarm.said()
-    assert said == (
+    (output,) = swarm.said()
+    assert output == (
         f"no-answer two {FRONT} web.2 (10.0.0.4) on two does not answer at all; tried from one, three"
     )
 
@@ -409,20 +411,20 @@ def test_a_path_that_is_narrow_in_its_middle_is_blamed_on_what_is_there(swarm: S
 def test_a_name_that_leads_to_an_address_that_nobody_has_is_stale(swarm: Swarm) -> None:
     swarm.report("three").names[1].addresses.append("10.0.0.99")
 
-    (said,) = swarm.said()
-    assert said.startswith(f"stale-name three {FRONT} in web.3 the name tasks.web resolves to 10.0.0.99")
+    (output,) = swarm.said()
+    assert output.startswith(f"stale-name three {FRONT} in web.3 the name tasks.web resolves to 10.0.0.99")
 
 
 def test_a_name_may_still_lead_to_a_task_that_has_just_gone(swarm: Swarm) -> None:
     swarm.after = swarm.mend_residents(lambda address, r: r if address.ip != TASK_AT["two"] else None)
     del swarm.report("two").networks[:]
 
-    assert [said for said in swarm.said() if "name" in said] == []
+    assert [output for output in swarm.said() if "name" in output] == []
 
 
 def test_a_container_that_no_task_made_may_share_a_services_name(swarm: Swarm) -> None:
-    guest = Resident("container shop", "two", names=frozenset({"shop", "web"}))
-    residents = {**swarm.after.residents, NetworkIP(FRONT, "10.0.0.88"): guest}
+    standalone = AddressOwner("container shop", "two", names=frozenset({"shop", "web"}))
+    residents = {**swarm.after.residents, NetworkIP(FRONT, "10.0.0.88"): standalone}
     swarm.before = swarm.after = replace(swarm.after, residents=residents)
     swarm.report("one").names[1].addresses.append("10.0.0.88")
 
@@ -455,8 +457,8 @@ def test_a_resolver_that_does_not_answer_is_said_once_per_container(swarm: Swarm
     for name in swarm.report("one").names:
         name.error = "no answer"
 
-    (said,) = swarm.said()
-    assert said == f"no-names one {FRONT} in web.1 DNS does not answer for web, tasks.web: no answer"
+    (output,) = swarm.said()
+    assert output == f"no-names one {FRONT} in web.1 DNS does not answer for web, tasks.web: no answer"
 
 
 # ---- whatever nodes say

@@ -72,11 +72,11 @@ def test_what_a_cut_path_does_to_ports_is_told_once() -> None:
     ]
     other = pb.NetworkFinding(kind="unpublished-port", text=f"{text}no task serves it")
 
-    kept, told = without_consequences([*lost, other])
+    kept, reported = without_consequences([*lost, other])
 
     assert kept == other
-    assert told.severity == pb.FINDING_SEVERITY_NOTE
-    assert told.text.startswith("published ports do not reach all tasks, on 2 nodes")
+    assert reported.severity == pb.FINDING_SEVERITY_NOTE
+    assert reported.text.startswith("published ports do not reach all tasks, on 2 nodes")
 
 
 def test_a_service_without_tasks_has_nobody_who_could_answer() -> None:

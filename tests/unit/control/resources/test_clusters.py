@@ -190,12 +190,12 @@ async def test_the_spec_is_changed_and_the_root_kept() -> None:
     cluster = await got(desk)
     cluster.spec.orchestration.task_history_retention_limit = 2
 
-    answer = await desk.control.update_cluster(
+    response = await desk.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 
-    assert answer.cluster.spec.orchestration.task_history_retention_limit == 2
-    assert not answer.cluster.HasField("root_ca")
+    assert response.cluster.spec.orchestration.task_history_retention_limit == 2
+    assert not response.cluster.HasField("root_ca")
     stored = desk.store.view.cluster()
     assert stored is not None
     assert stored.root_ca.private_key_pem
@@ -205,11 +205,11 @@ async def test_a_token_is_rotated_alone_and_the_old_one_means_nothing() -> None:
     desk = await a_swarm()
     before = await got(desk)
 
-    answer = await desk.control.update_cluster(
+    response = await desk.control.update_cluster(
         pb.UpdateClusterRequest(version=before.version.index, rotate_worker_token=True)
     )
 
-    after = answer.cluster
+    after = response.cluster
     assert after.join_tokens.manager == before.join_tokens.manager
     assert tokens.role_for(before.join_tokens.worker, after.join_tokens) is None
     assert tokens.role_for(after.join_tokens.worker, after.join_tokens) == pb.NODE_ROLE_WORKER
@@ -220,10 +220,10 @@ async def test_a_token_does_not_follow_from_the_generator_of_the_ids() -> None:
     rotated = set()
     for _ in range(2):
         desk = await a_swarm()
-        answer = await desk.control.update_cluster(
+        response = await desk.control.update_cluster(
             pb.UpdateClusterRequest(version=1, rotate_worker_token=True)
         )
-        rotated.add(answer.cluster.join_tokens.worker.rpartition("-")[2])
+        rotated.add(response.cluster.join_tokens.worker.rpartition("-")[2])
 
     assert len(rotated) == 2
 
@@ -252,11 +252,11 @@ async def test_a_cluster_update_that_changes_nothing_writes_nothing() -> None:
     desk = await a_swarm()
     cluster = await got(desk)
 
-    answer = await desk.control.update_cluster(
+    response = await desk.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 
-    assert answer.index == desk.store.applied_index == cluster.version.index
+    assert response.index == desk.store.applied_index == cluster.version.index
 
 
 async def test_the_cluster_keeps_its_name() -> None:

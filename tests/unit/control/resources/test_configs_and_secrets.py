@@ -16,7 +16,7 @@ KINDS = ("config", "secret")
 BYTES_END = {"config": 1000 * 1024, "secret": 500 * 1024}
 
 
-async def ask(desk: Desk, verb: str, kind: str, **fields: Any) -> Any:
+async def send_request(desk: Desk, verb: str, kind: str, **fields: Any) -> Any:
     request = getattr(pb, f"{verb.capitalize()}{kind.capitalize()}Request")(**fields)
     return await getattr(desk.control, f"{verb}_{kind}")(request)
 
@@ -33,21 +33,21 @@ def stored(desk: Desk, kind: str) -> list[Any]:
 async def test_what_was_created_is_stored_with_its_data_and_labels(kind: str) -> None:
     desk = make_desk()
 
-    answer = await ask(desk, "create", kind, spec=spec(kind, labels={"tier": "front"}))
+    response = await send_request(desk, "create", kind, spec=spec(kind, labels={"tier": "front"}))
 
     (found,) = stored(desk, kind)
-    assert found.id == getattr(answer, f"{kind}_id")
+    assert found.id == getattr(response, f"{kind}_id")
     assert len(found.id) == ID_LENGTH
     assert found.spec == spec(kind, labels={"tier": "front"})
-    assert found.version.index == answer.index
+    assert found.version.index == response.index
 
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_create_that_is_repeated_makes_one_object_and_gets_the_same_answer(kind: str) -> None:
     desk = make_desk()
 
-    first = await ask(desk, "create", kind, operation_id="once", spec=spec(kind))
-    second = await ask(desk, "create", kind, operation_id="once", spec=spec(kind))
+    first = await send_request(desk, "create", kind, operation_id="once", spec=spec(kind))
+    second = await send_request(desk, "create", kind, operation_id="once", spec=spec(kind))
 
     assert second == first
     assert len(stored(desk, kind)) == 1
@@ -56,10 +56,10 @@ async def test_a_create_that_is_repeated_makes_one_object_and_gets_the_same_answ
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_taken_name_is_refused(kind: str) -> None:
     desk = make_desk()
-    await ask(desk, "create", kind, spec=spec(kind))
+    await send_request(desk, "create", kind, spec=spec(kind))
 
     with pytest.raises(AlreadyExists, match=f"^{kind} site.conf already exists$"):
-        await ask(desk, "create", kind, spec=spec(kind, data=b"other"))
+        await send_request(desk, "create", kind, spec=spec(kind, data=b"other"))
 
     assert [found.spec.data for found in stored(desk, kind)] == [b"text"]
 
@@ -69,7 +69,7 @@ async def test_a_taken_name_is_refused(kind: str) -> None:
 async def test_names_that_docker_takes_are_taken(kind: str, name: str) -> None:
     desk = make_desk()
 
-    await ask(desk, "create", kind, spec=spec(kind, name))
+    await send_request(desk, "create", kind, spec=spec(kind, name))
 
     assert [found.spec.name for found in stored(desk, kind)] == [name]
 
@@ -80,7 +80,7 @@ async def test_other_names_are_refused(kind: str, name: str) -> None:
     desk = make_desk()
 
     with pytest.raises(InvalidArgument, match="invalid name, only 64"):
-        await ask(desk, "create", kind, spec=spec(kind, name))
+        await send_request(desk, "create", kind, spec=spec(kind, name))
 
     assert not stored(desk, kind)
 
@@ -88,14 +88,14 @@ async def test_other_names_are_refused(kind: str, name: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_name_must_be_given(kind: str) -> None:
     with pytest.raises(InvalidArgument, match="name must be provided"):
-        await ask(make_desk(), "create", kind, spec=spec(kind, ""))
+        await send_request(make_desk(), "create", kind, spec=spec(kind, ""))
 
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_largest_data_is_taken(kind: str) -> None:
     desk = make_desk()
 
-    await ask(desk, "create", kind, spec=spec(kind, data=bytes(BYTES_END[kind] - 1)))
+    await send_request(desk, "create", kind, spec=spec(kind, data=bytes(BYTES_END[kind] - 1)))
 
     assert len(stored(desk, kind)) == 1
 
@@ -108,19 +108,21 @@ async def test_no_data_and_too_much_data_are_refused(kind: str, size: int | None
     with pytest.raises(
         InvalidArgument, match=f"{kind} data must be larger than 0 and less than {BYTES_END[kind]} bytes"
     ):
-        await ask(make_desk(), "create", kind, spec=spec(kind, data=data))
+        await send_request(make_desk(), "create", kind, spec=spec(kind, data=data))
 
 
 async def test_a_secret_of_a_driver_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="secrets have no drivers"):
-        await ask(make_desk(), "create", "secret", spec=spec("secret", driver=pb.Driver(name="vault")))
+        await send_request(
+            make_desk(), "create", "secret", spec=spec("secret", driver=pb.Driver(name="vault"))
+        )
 
 
 async def test_no_answer_holds_the_data_of_a_secret() -> None:
     secret = a_secret("key", b"hidden")
     desk = make_desk(secret)
 
-    got = await ask(desk, "get", "secret", reference="key")
+    got = await send_request(desk, "get", "secret", reference="key")
     listed = await desk.control.list_secrets(pb.ListSecretsRequest())
 
     assert got.secret.id == listed.secrets[0].id == secret.id
@@ -132,13 +134,13 @@ async def test_no_answer_holds_the_data_of_a_secret() -> None:
 async def test_a_secret_is_compared_with_what_is_thought_to_be_in_it(data: bytes, is_same: bool) -> None:
     desk = make_desk(a_secret("key", b"hidden"))
 
-    assert (await ask(desk, "get", "secret", reference="key", data=data)).has_same_data is is_same
+    assert (await send_request(desk, "get", "secret", reference="key", data=data)).has_same_data is is_same
 
 
 async def test_a_config_is_read_with_its_data_and_listed_without() -> None:
     desk = make_desk(a_config("conf", b"text"))
 
-    got = await ask(desk, "get", "config", reference="conf")
+    got = await send_request(desk, "get", "config", reference="conf")
     listed = await desk.control.list_configs(pb.ListConfigsRequest())
 
     assert got.config.spec.data == b"text"
@@ -164,13 +166,13 @@ async def test_lists_are_narrowed_by_id_name_and_label() -> None:
 @pytest.mark.parametrize("kind", KINDS)
 async def test_what_is_removed_is_gone(kind: str) -> None:
     desk = make_desk()
-    await ask(desk, "create", kind, spec=spec(kind))
+    await send_request(desk, "create", kind, spec=spec(kind))
 
-    await ask(desk, "remove", kind, **{f"{kind}_id": "site.conf"})
+    await send_request(desk, "remove", kind, **{f"{kind}_id": "site.conf"})
 
     assert not stored(desk, kind)
     with pytest.raises(NotFound, match=f"{kind} site.conf not found"):
-        await ask(desk, "remove", kind, **{f"{kind}_id": "site.conf"})
+        await send_request(desk, "remove", kind, **{f"{kind}_id": "site.conf"})
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -186,7 +188,7 @@ async def test_what_services_use_is_not_removed(kind: str) -> None:
     desk = make_desk(held, *services)
 
     with pytest.raises(InvalidArgument, match=f"{kind} 'held' is in use by the following services: api, web"):
-        await ask(desk, "remove", kind, **{f"{kind}_id": held.id})
+        await send_request(desk, "remove", kind, **{f"{kind}_id": held.id})
 
     assert len(stored(desk, kind)) == 1
 
@@ -218,8 +220,8 @@ async def update(desk: Desk, kind: str, name: str = "held", **fields: Any) -> An
     """Gives the object of that name another spec, as one who has just read it."""
     current = desk.store.view.table_of_kind(kind).by_name(name)
     assert current is not None
-    asked = {f"{kind}_id": current.id, "version": current.version.index}
-    return await ask(desk, "update", kind, spec=spec(kind, name, **fields), **asked)
+    requested = {f"{kind}_id": current.id, "version": current.version.index}
+    return await send_request(desk, "update", kind, spec=spec(kind, name, **fields), **requested)
 
 
 def held_of(kind: str, **fields: Any) -> Any:
@@ -232,16 +234,16 @@ async def test_other_data_is_a_new_object_of_that_name_which_all_users_get(kind:
     desk = make_desk(held, beside, using(kind, "web", held), using(kind, "api", held), a_service("other"))
     revision = {s.spec.name: s.spec_version.index for s in desk.store.view.services}
 
-    answer = await update(desk, kind, data=b"new", labels={"a": "2"})
+    response = await update(desk, kind, data=b"new", labels={"a": "2"})
 
-    shown = getattr(answer, kind)
+    shown = getattr(response, kind)
     assert shown.id != held.id
     assert dict(shown.spec.labels) == {"a": "2"}
     assert used_by(desk, kind, "web") == used_by(desk, kind, "api") == [b"new"]
     changed = [s for s in desk.store.view.services if s.spec_version.index > revision[s.spec.name]]
     assert sorted(s.spec.name for s in changed) == ["api", "web"]
-    assert sorted(answer.service_ids) == sorted(s.id for s in changed)
-    assert {s.version.index for s in changed} == {answer.index}
+    assert sorted(response.service_ids) == sorted(s.id for s in changed)
+    assert {s.version.index for s in changed} == {response.index}
 
 
 async def test_a_job_gets_other_data_and_is_not_run_again_for_it() -> None:
@@ -299,8 +301,8 @@ async def test_earlier_versions_are_not_listed_and_answer_to_their_id_alone(kind
 
     listed = await getattr(desk.control, f"list_{kind}s")(getattr(pb, f"List{kind.capitalize()}sRequest")())
     assert [found.id for found in getattr(listed, f"{kind}s")] == [latest.id]
-    assert getattr(await ask(desk, "get", kind, reference="held"), kind).id == latest.id
-    assert getattr(await ask(desk, "get", kind, reference=held.id), kind).spec.name == "held"
+    assert getattr(await send_request(desk, "get", kind, reference="held"), kind).id == latest.id
+    assert getattr(await send_request(desk, "get", kind, reference=held.id), kind).spec.name == "held"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -309,11 +311,11 @@ async def test_other_labels_change_the_object_and_no_service(kind: str) -> None:
     desk = make_desk(held, using(kind, "web", held))
     before = desk.store.view.services.by_name("web")
 
-    answer = await update(desk, kind, data=b"", labels={"a": "2"})
+    response = await update(desk, kind, data=b"", labels={"a": "2"})
 
     (found,) = stored(desk, kind)
     assert (found.id, dict(found.spec.labels), found.spec.data) == (held.id, {"a": "2"}, b"old")
-    assert getattr(answer, kind).id == held.id
+    assert getattr(response, kind).id == held.id
     assert desk.store.view.services.by_name("web") == before
 
 
@@ -323,10 +325,10 @@ async def test_the_same_data_changes_nothing(kind: str) -> None:
     desk = make_desk(held, using(kind, "web", held))
     index = desk.store.applied_index
 
-    answer = await update(desk, kind, data=b"old")
+    response = await update(desk, kind, data=b"old")
 
     assert desk.store.applied_index == index
-    assert [getattr(answer, kind).id] == [found.id for found in stored(desk, kind)]
+    assert [getattr(response, kind).id] == [found.id for found in stored(desk, kind)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -334,10 +336,10 @@ async def test_an_update_that_is_repeated_makes_one_version(kind: str) -> None:
     held = held_of(kind)
     desk = make_desk(held)
     version = stored(desk, kind)[0].version.index
-    asked = {f"{kind}_id": held.id, "version": version, "spec": spec(kind, "held", b"new")}
+    requested = {f"{kind}_id": held.id, "version": version, "spec": spec(kind, "held", b"new")}
 
-    first = await ask(desk, "update", kind, operation_id="once", **asked)
-    second = await ask(desk, "update", kind, operation_id="once", **asked)
+    first = await send_request(desk, "update", kind, operation_id="once", **requested)
+    second = await send_request(desk, "update", kind, operation_id="once", **requested)
 
     assert second == first
     assert sorted(found.spec.data for found in stored(desk, kind)) == [b"new", b"old"]
@@ -352,7 +354,7 @@ async def test_an_update_of_what_somebody_else_has_changed_is_refused(kind: str)
 
     for reference in ("held", held.id):
         with pytest.raises(Conflict, match="update out of sequence"):
-            await ask(
+            await send_request(
                 desk,
                 "update",
                 kind,
@@ -386,9 +388,9 @@ async def test_a_removal_takes_the_earlier_versions_with_it_and_spares_what_is_u
     await desk.control.update_service(rolled_back)
 
     with pytest.raises(InvalidArgument, match=f"{kind} 'held' is in use by the following service: web"):
-        await ask(desk, "remove", kind, **{f"{kind}_id": "held"})
+        await send_request(desk, "remove", kind, **{f"{kind}_id": "held"})
     await desk.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
-    await ask(desk, "remove", kind, **{f"{kind}_id": "held"})
+    await send_request(desk, "remove", kind, **{f"{kind}_id": "held"})
 
     assert not stored(desk, kind)
 
@@ -399,7 +401,7 @@ async def test_a_template_driver_that_no_node_has_is_refused(kind: str) -> None:
     other = pb.Driver(name="jinja")
 
     with pytest.raises(InvalidArgument, match="unrecognized template type 'jinja': use golang"):
-        await ask(desk, "create", kind, spec=spec(kind, templating=other))
+        await send_request(desk, "create", kind, spec=spec(kind, templating=other))
     with pytest.raises(InvalidArgument, match="unrecognized template type 'jinja': use golang"):
         await update(desk, kind, templating=other)
 
@@ -411,6 +413,6 @@ async def test_an_object_is_not_renamed(kind: str) -> None:
     version = stored(desk, kind)[0].version.index
 
     with pytest.raises(InvalidArgument, match="held cannot be renamed"):
-        await ask(
+        await send_request(
             desk, "update", kind, **{f"{kind}_id": held.id}, version=version, spec=spec(kind, "another")
         )

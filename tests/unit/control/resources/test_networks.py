@@ -27,8 +27,8 @@ def a_network_spec(name: str = "front", *subnets: str, **fields: object) -> pb.N
 
 async def create(desk: Desk, spec: pb.NetworkSpec, operation_id: str = "") -> pb.Network:
     request = pb.CreateNetworkRequest(spec=spec, operation_id=operation_id)
-    answer = await desk.control.create_network(request)
-    found = desk.store.view.networks.get(answer.network_id)
+    response = await desk.control.create_network(request)
+    found = desk.store.view.networks.get(response.network_id)
     assert found is not None
     return found
 
@@ -38,9 +38,9 @@ async def remove(desk: Desk, reference: str) -> None:
 
 
 async def names(desk: Desk, **filters: str) -> list[str]:
-    asked = [pb.Filter(key=key, values=[value]) for key, value in filters.items()]
-    answer = await desk.control.list_networks(pb.ListNetworksRequest(filters=asked))
-    return [network.spec.name for network in answer.networks]
+    requested = [pb.Filter(key=key, values=[value]) for key, value in filters.items()]
+    response = await desk.control.list_networks(pb.ListNetworksRequest(filters=requested))
+    return [network.spec.name for network in response.networks]
 
 
 async def test_a_network_is_an_overlay_of_the_swarm_unless_asked_otherwise() -> None:
@@ -259,9 +259,9 @@ async def test_a_network_is_found_by_name_id_and_the_beginning_of_its_id() -> No
     desk = make_desk(network)
 
     for reference in ("front", network.id, network.id[:-1]):
-        answer = await desk.control.get_network(pb.GetNetworkRequest(reference=reference))
-        assert answer.network.id == network.id
-        assert not answer.network.next_places
+        response = await desk.control.get_network(pb.GetNetworkRequest(reference=reference))
+        assert response.network.id == network.id
+        assert not response.network.next_places
     with pytest.raises(NotFound, match=r"^network back not found$"):
         await desk.control.get_network(pb.GetNetworkRequest(reference="back"))
 

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.store.store import Transaction
 from tests.builders import a_cluster, a_node
-from tests.unit.control.fakes import Desk, FakeAgreement, make_desk
+from tests.unit.control.fakes import Desk, FakeConsensus, make_desk
 
 MANAGER = pb.NODE_ROLE_MANAGER
 WORKER = pb.NODE_ROLE_WORKER
@@ -22,19 +22,19 @@ def a_manager(node_id: str) -> pb.Node:
 
 def three_managers() -> Desk:
     names = ["one", "two", "three"]
-    return make_desk(*map(a_manager, names), agreement=FakeAgreement("one", names))
+    return make_desk(*map(a_manager, names), consensus=FakeConsensus("one", names))
 
 
 async def updated(desk: Desk, reference: str, **spec: object) -> pb.Node:
     node = (await desk.control.get_node(pb.GetNodeRequest(reference=reference))).node
-    asked = pb.NodeSpec()
-    asked.CopyFrom(node.spec)
+    requested = pb.NodeSpec()
+    requested.CopyFrom(node.spec)
     for field, value in spec.items():
-        setattr(asked, field, value)
-    answer = await desk.control.update_node(
-        pb.UpdateNodeRequest(node_id=reference, version=node.version.index, spec=asked)
+        setattr(requested, field, value)
+    response = await desk.control.update_node(
+        pb.UpdateNodeRequest(node_id=reference, version=node.version.index, spec=requested)
     )
-    return answer.node
+    return response.node
 
 
 # ---- found and listed
@@ -110,7 +110,7 @@ async def statuses(desk: Desk) -> dict[str, tuple[bool, int]]:
 
 async def test_the_leader_tells_which_managers_it_reaches() -> None:
     desk = three_managers()
-    desk.agreement.reached = {"one", "two"}
+    desk.consensus.reached = {"one", "two"}
 
     assert await statuses(desk) == {
         "one": (True, pb.REACHABILITY_REACHABLE),
@@ -123,8 +123,8 @@ async def test_a_follower_goes_by_the_nodes_state() -> None:
     names = ["one", "two", "three"]
     nodes = list(map(a_manager, names))
     nodes[2].status.state = pb.NODE_STATE_DOWN
-    desk = make_desk(*nodes, agreement=FakeAgreement("one", names))
-    desk.agreement.elect("two")
+    desk = make_desk(*nodes, consensus=FakeConsensus("one", names))
+    desk.consensus.elect("two")
 
     assert await statuses(desk) == {
         "one": (False, pb.REACHABILITY_REACHABLE),
@@ -174,9 +174,9 @@ async def test_a_node_may_report_between_reading_and_updating_it() -> None:
     spec = pb.NodeSpec(role=read.spec.role, availability=pb.NODE_AVAILABILITY_DRAIN)
     request = pb.UpdateNodeRequest(node_id="two", version=read.version.index, spec=spec)
 
-    answer = await desk.control.update_node(request)
+    response = await desk.control.update_node(request)
 
-    assert answer.node.spec == spec
+    assert response.node.spec == spec
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
         await desk.control.update_node(request)
 
@@ -209,7 +209,7 @@ async def test_the_last_manager_cannot_be_demoted() -> None:
 
 async def test_a_demotion_that_would_lose_the_quorum_is_refused() -> None:
     desk = three_managers()
-    desk.agreement.reached = {"one", "two"}
+    desk.consensus.reached = {"one", "two"}
 
     with pytest.raises(FailedPrecondition, match="this would result in a loss of quorum"):
         await updated(desk, "two", role=WORKER)
@@ -217,7 +217,7 @@ async def test_a_demotion_that_would_lose_the_quorum_is_refused() -> None:
 
 async def test_a_manager_that_is_lost_can_be_demoted() -> None:
     desk = three_managers()
-    desk.agreement.reached = {"one", "two"}
+    desk.consensus.reached = {"one", "two"}
 
     node = await updated(desk, "three", role=WORKER)
 
@@ -235,29 +235,29 @@ async def test_a_manager_that_is_lost_can_be_demoted() -> None:
 )
 async def test_a_demotion_says_what_a_loss_then_means(managers: int, warning: str) -> None:
     names = [f"m{number}" for number in range(managers)]
-    desk = make_desk(*map(a_manager, names), agreement=FakeAgreement("m1", names))
+    desk = make_desk(*map(a_manager, names), consensus=FakeConsensus("m1", names))
     version = (await desk.control.get_node(pb.GetNodeRequest(reference="m0"))).node.version.index
 
-    answer = await desk.control.update_node(
+    response = await desk.control.update_node(
         pb.UpdateNodeRequest(node_id="m0", version=version, spec=pb.NodeSpec(role=WORKER))
     )
 
-    assert "".join(answer.warnings).startswith(warning)
-    assert bool(answer.warnings) == bool(warning)
+    assert "".join(response.warnings).startswith(warning)
+    assert bool(response.warnings) == bool(warning)
 
 
 async def test_a_forced_demotion_says_what_it_waits_for() -> None:
     desk = three_managers()
-    desk.agreement.reached = {"one", "two"}
+    desk.consensus.reached = {"one", "two"}
     spec = pb.NodeSpec(role=WORKER)
     version = (await desk.control.get_node(pb.GetNodeRequest(reference="two"))).node.version.index
 
-    answer = await desk.control.update_node(
+    response = await desk.control.update_node(
         pb.UpdateNodeRequest(node_id="two", version=version, spec=spec, force=True)
     )
 
-    assert answer.node.spec.role == WORKER
-    (warning,) = answer.warnings
+    assert response.node.spec.role == WORKER
+    (warning,) = response.warnings
     assert warning.startswith("of the 2 other managers only 1 can be reached (not three)")
 
 
@@ -274,7 +274,7 @@ async def test_a_node_whose_version_could_not_follow_the_managers_is_not_promote
 
 async def test_managers_on_their_way_in_or_out_are_not_counted_on() -> None:
     names = ["one", "two", "three"]
-    desk = make_desk(*map(a_manager, [*names, "promoted"]), agreement=FakeAgreement("one", names))
+    desk = make_desk(*map(a_manager, [*names, "promoted"]), consensus=FakeConsensus("one", names))
     await updated(desk, "two", role=WORKER)
     await updated(desk, "three", role=WORKER)
 

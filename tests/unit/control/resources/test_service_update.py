@@ -84,9 +84,9 @@ async def test_what_the_leader_notes_on_a_service_does_not_refuse_whoever_read_i
         service_id=web.id, version=web.version.index, spec=with_image(web, "nginx:2")
     )
 
-    answer = await desk.control.update_service(request)
+    response = await desk.control.update_service(request)
 
-    assert answer.service.spec.task_template.container_spec.image == "nginx:2"
+    assert response.service.spec.task_template.container_spec.image == "nginx:2"
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
         await desk.control.update_service(request)
 
@@ -204,11 +204,11 @@ async def test_an_update_that_changes_nothing_writes_nothing() -> None:
     web = await created(desk, a_spec())
     before = desk.store.applied_index
 
-    answer = await desk.control.update_service(
+    response = await desk.control.update_service(
         pb.UpdateServiceRequest(service_id="web", version=web.version.index, spec=web.spec)
     )
 
-    assert desk.store.applied_index == before == answer.index
+    assert desk.store.applied_index == before == response.index
 
 
 async def test_a_rollback_swaps_the_specs_and_counts_on() -> None:

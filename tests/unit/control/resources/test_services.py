@@ -43,9 +43,9 @@ async def test_nodes_whose_engines_ignore_an_option_are_told_to_the_user() -> No
     spec = a_spec()
     spec.task_template.container_spec.healthcheck.start_interval_ns = 10**9
 
-    answer = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    response = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
 
-    assert list(answer.warnings) == [
+    assert list(response.warnings) == [
         "the health check asks for a start interval: this requires Docker Engine 25, and there are older "
         "ones, which ignore it, on old and 1 more"
     ]
@@ -84,23 +84,23 @@ async def test_a_constraint_that_no_label_can_satisfy_is_told_to_the_user() -> N
     spec.task_template.placement.constraints.extend(["node.label.disk==ssd", "node.labels.disk==ssd"])
     spec.task_template.placement.constraints.append("node.ip==10.0.0.0/8")
 
-    answer = await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
+    response = await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
 
-    (warning,) = answer.warnings
+    (warning,) = response.warnings
     assert warning.startswith("no node satisfies the constraint node.label.disk==ssd: its key is none of ")
 
 
 async def test_a_created_service_is_stored_with_its_defaults() -> None:
     desk = make_desk()
 
-    answer = await desk.control.create_service(pb.CreateServiceRequest(spec=a_spec()))
+    response = await desk.control.create_service(pb.CreateServiceRequest(spec=a_spec()))
 
-    service = desk.store.view.services.get(answer.service_id)
+    service = desk.store.view.services.get(response.service_id)
     assert service is not None
     assert len(service.id) == ID_LENGTH
     assert service.spec.mode.replicated.replicas == 1
     assert service.spec_version.index == 1
-    assert service.version.index == answer.index == desk.store.applied_index
+    assert service.version.index == response.index == desk.store.applied_index
 
 
 async def test_a_create_that_is_repeated_makes_one_service_and_gets_the_same_answer() -> None:
@@ -130,9 +130,9 @@ async def test_creates_of_one_operation_at_the_same_time_make_one_service() -> N
     desk = make_desk()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
 
-    answers = await asyncio.gather(*(desk.control.create_service(request) for _ in range(5)))
+    responses = await asyncio.gather(*(desk.control.create_service(request) for _ in range(5)))
 
-    assert len({a.service_id for a in answers}) == 1
+    assert len({a.service_id for a in responses}) == 1
     assert len(desk.store.view.services) == 1
 
 
@@ -171,7 +171,7 @@ async def test_an_invalid_spec_stores_nothing() -> None:
 
 async def test_a_manager_that_does_not_lead_refuses_writes_and_names_the_leader() -> None:
     desk = make_desk()
-    desk.agreement.elect("two")
+    desk.consensus.elect("two")
 
     with pytest.raises(NotLeader) as caught:
         await created(desk, a_spec())
@@ -187,7 +187,7 @@ async def test_a_refusal_is_confirmed_against_the_clusters_newest_state() -> Non
         if service is not None:
             await drop_one(desk, pb.Service, service.id)
 
-    desk.agreement.barrier = barrier  # type: ignore[method-assign]
+    desk.consensus.barrier = barrier  # type: ignore[method-assign]
 
     await created(desk, a_spec("web"))
 

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.privileges import asked_privileges
+from swarmlet.api.privileges import requested_privileges
 from tests.builders import a_cluster, a_secret
 from tests.unit.control.fakes import Desk, a_spec, make_desk
 
@@ -41,7 +41,7 @@ async def allow(desk: Desk, *words: str) -> None:
     ],
 )
 def test_only_what_gives_power_needs_to_be_allowed(privileges: pb.Privileges, needed: list[str]) -> None:
-    assert asked_privileges(privileges) == needed
+    assert requested_privileges(privileges) == needed
 
 
 async def test_a_refusal_says_how_to_allow_it_and_keeps_what_is_allowed() -> None:

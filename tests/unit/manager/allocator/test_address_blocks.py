@@ -1,4 +1,4 @@
-"""The addresses of attachable networks that nodes give to guests by themselves."""
+"""The addresses of attachable networks that nodes give to standalone containers by themselves."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def shares(cluster: Cluster, network: str = "front") -> dict[str, str]:
     """By the node's hostname."""
     network_id = stored(cluster, network).id
     return {
-        node.description.hostname: share.ip_range
+        node.description.hostname: block.ip_range
         for node in cluster.view.nodes
-        for share in node.shares
-        if share.network_id == network_id
+        for block in node.shares
+        if block.network_id == network_id
     }
 
 
@@ -72,7 +72,7 @@ def test_shares_of_a_removed_network_are_given_back() -> None:
         cluster.run(1)
 
         (node,) = cluster.view.nodes
-        assert [share.network_id for share in node.shares] == [stored(cluster, "kept").id]
+        assert [block.network_id for block in node.shares] == [stored(cluster, "kept").id]
 
 
 def test_a_network_without_room_has_no_shares_until_there_is_some() -> None:
@@ -189,7 +189,7 @@ def test_whatever_happens_a_share_is_nobody_elses(history: list[tuple[str, Any, 
             assert held <= at_most[network.spec.name]
             assert found.keys() == hosts, "who waited for room has a share"
         known = {network.id for network in cluster.view.networks}
-        assert all(share.network_id in known for node in cluster.view.nodes for share in node.shares)
+        assert all(block.network_id in known for node in cluster.view.nodes for block in node.shares)
         commits = cluster.commits
         cluster.run(60)
         assert cluster.commits == commits, "it does not come to rest"

@@ -20,7 +20,7 @@ from swarmlet.store.store import Store
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_network, a_service, a_task
 
-PATIENCE_SECONDS = 10.0
+TIMEOUT_SECONDS = 10.0
 
 
 class FakeAgent:
@@ -109,7 +109,7 @@ class FakeAgent:
         self.say(pb.AgentMessage(status_report=report))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             async with self._heard:
                 await self._heard.wait_for(condition)
 
@@ -298,7 +298,7 @@ async def change_task(store: Store, task_id: str, **fields: object) -> None:
 
 async def stored(store: Store, condition: Callable[[], bool]) -> None:
     """Waits until the store is as `condition` says."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         with store.watching() as watcher:
             while not condition():
                 await watcher.next()

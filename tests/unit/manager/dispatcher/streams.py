@@ -13,7 +13,7 @@ from typing import Any
 import grpc.aio
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
@@ -33,7 +33,7 @@ from tests.simulated import SimulatedRuntime
 from tests.unit.agent import fakes as agents
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER, Issuer
 from tests.unit.ca.builders import CLUSTER_ID
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS
 
 LEADER_ADDRESS = "127.0.0.1:9"
 """Where agents are sent. Nothing listens there."""
@@ -83,23 +83,23 @@ async def serving(
 
 def a_link(
     *addresses: str, channel: Callable[[str], Any] | None = None, node_id: str = NODE.id
-) -> LeaderLink:
+) -> ManagerClient:
     def no_channel(address: str) -> grpc.aio.Channel:
         # An agent tries gRPC at a manager that has gone, and passes over it only after this kind of error.
         raise Unavailable(f"nothing answers gRPC at {address}")
 
     dial = Dialer(lambda: CLUSTER.worker(node_id), AGENT_PROTOCOL)
-    return LeaderLink(
+    return ManagerClient(
         addresses, channel=channel or no_channel, rng=random.Random(3), dial=dial, prefers_stream=True
     )
 
 
-def an_agent(link: LeaderLink, state_dir: Path) -> AbstractAsyncContextManager[Agent]:
+def an_agent(link: ManagerClient, state_dir: Path) -> AbstractAsyncContextManager[Agent]:
     return agents.an_agent(link, SimulatedRuntime("worker"), state_dir, node_id=NODE.id)
 
 
-async def answer_to(link: LeaderLink, first: pb.AgentMessage) -> pb.ManagerMessage:
-    async with asyncio.timeout(PATIENCE_SECONDS), link.session() as session:
+async def answer_to(link: ManagerClient, first: pb.AgentMessage) -> pb.ManagerMessage:
+    async with asyncio.timeout(TIMEOUT_SECONDS), link.session() as session:
         await session.send(first)
         messages = aiter(session)
         assert (await anext(messages)).HasField("heartbeat_ack")

@@ -58,13 +58,13 @@ async def test_a_node_that_can_run_no_tasks_is_down_with_its_reason() -> None:
     async with leading(store) as dispatcher:
         before = await FakeAgent(dispatcher, node.id).connect()
         for reason in ("permission denied", "x" * 5000):
-            said = [
+            output = [
                 message async for message in hold_session(dispatcher, node.id, "10.0.0.9", incoming(reason))
             ]
 
             found = store.view.nodes.get(node.id)
             assert found is not None
-            assert said == []
+            assert output == []
             assert found.status.state == pb.NODE_STATE_DOWN
             assert found.status.message == reason[:1000]
         await before.until(lambda: before.error is not None)

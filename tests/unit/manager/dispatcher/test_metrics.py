@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.metrics import TaskFigures
+from swarmlet.manager.dispatcher.metrics import TaskMetrics
 from swarmlet.store.watch import Change
 from tests.builders import NOW, a_service, a_task
 
@@ -26,30 +26,30 @@ def moved(
 
 
 def test_placing_and_starting_are_timed_once_each() -> None:
-    figures, web = TaskFigures(), a_service()
+    metrics, web = TaskMetrics(), a_service()
 
-    figures.note(moved(web, pb.TASK_STATE_PENDING, pb.TASK_STATE_ASSIGNED, seconds=0.5))
-    figures.note(moved(web, pb.TASK_STATE_ASSIGNED, pb.TASK_STATE_PREPARING, seconds=1))
-    figures.note(moved(web, pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING, seconds=2))
-    figures.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_RUNNING, seconds=9))
+    metrics.note(moved(web, pb.TASK_STATE_PENDING, pb.TASK_STATE_ASSIGNED, seconds=0.5))
+    metrics.note(moved(web, pb.TASK_STATE_ASSIGNED, pb.TASK_STATE_PREPARING, seconds=1))
+    metrics.note(moved(web, pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING, seconds=2))
+    metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_RUNNING, seconds=9))
 
-    assert (figures.placing_seconds.count, figures.placing_seconds.sum) == (1, 0.5)
-    assert (figures.starting_seconds.count, figures.starting_seconds.sum) == (1, 2.0)
+    assert (metrics.placing_seconds.count, metrics.placing_seconds.sum) == (1, 0.5)
+    assert (metrics.starting_seconds.count, metrics.starting_seconds.sum) == (1, 2.0)
 
 
 def test_only_who_was_to_run_has_failed() -> None:
-    figures, web = TaskFigures(), a_service()
+    metrics, web = TaskMetrics(), a_service()
 
-    figures.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
-    figures.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED, desired=pb.TASK_STATE_SHUTDOWN))
+    metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
+    metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED, desired=pb.TASK_STATE_SHUTDOWN))
 
-    assert figures.failures[web.id] == 1
+    assert metrics.failures[web.id] == 1
 
 
 def test_a_removed_service_is_forgotten() -> None:
-    figures, web = TaskFigures(), a_service()
-    figures.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
+    metrics, web = TaskMetrics(), a_service()
+    metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
 
-    figures.note(Change(pb.CHANGE_KIND_DELETE, 2, web, None))
+    metrics.note(Change(pb.CHANGE_KIND_DELETE, 2, web, None))
 
-    assert not figures.failures
+    assert not metrics.failures

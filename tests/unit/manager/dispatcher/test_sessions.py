@@ -10,10 +10,10 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, Unavailable
-from swarmlet.manager.dispatcher.session import NEWS_AHEAD_MAX, Session
+from swarmlet.manager.dispatcher.session import DELTAS_AHEAD_MAX, Session
 from swarmlet.manager.dispatcher.transports.grpc_session import _Mailbox
 from swarmlet.store import watch
-from swarmlet.store.time_slicer import Pacer
+from swarmlet.store.time_slicer import TimeSlicer
 from tests.builders import a_config, a_node, a_secret, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import (
     FakeAgent,
@@ -136,7 +136,7 @@ async def test_a_session_that_begins_when_its_agent_has_just_gone_is_ended(
 ) -> None:
     node = a_node()
     store = make_store(node)
-    store.pacer = Pacer()
+    store.pacer = TimeSlicer()
 
     async with leading(store) as dispatcher:
         await dispatcher.begun()
@@ -435,18 +435,18 @@ async def test_a_busy_agent_gets_what_it_has_missed_in_one_message() -> None:
         known = len(agent.versions)
         for number, task in enumerate(tasks, 1):
             await change_task(store, task.id, state=pb.TASK_STATE_FAILED)
-            await agent.until(lambda due=known + min(number, NEWS_AHEAD_MAX): len(agent.versions) == due)
-        assert len(agent.endpoint_states(service.id)) == len(tasks) - NEWS_AHEAD_MAX
+            await agent.until(lambda due=known + min(number, DELTAS_AHEAD_MAX): len(agent.versions) == due)
+        assert len(agent.endpoint_states(service.id)) == len(tasks) - DELTAS_AHEAD_MAX
 
         agent.confirm()
 
         await agent.until(lambda: not agent.endpoint_states(service.id))
-        assert len(agent.versions) == known + NEWS_AHEAD_MAX + 1
+        assert len(agent.versions) == known + DELTAS_AHEAD_MAX + 1
         await agent.close()
 
 
 async def test_an_agent_that_confirms_nothing_still_hears_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.manager.dispatcher.session.NEWS_AHEAD_SECONDS", 0.05)
+    monkeypatch.setattr("swarmlet.manager.dispatcher.session.DELTAS_AHEAD_SECONDS", 0.05)
     serving, stuck = a_node("serving"), a_node("stuck")
     service = a_published_service()
     tasks = [a_serving_task(service, serving.id, slot=slot) for slot in range(1, 10)]

@@ -12,11 +12,11 @@ from functools import partial
 import grpc.aio
 import pytest
 
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.dispatcher import transport_switch as changeover
+from swarmlet.manager.dispatcher import transport_switch
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.transport.authorization import Peer
@@ -27,7 +27,7 @@ from tests.builders import NOW, a_node, make_store
 from tests.unit.ca.bootstrapped import CLUSTER
 from tests.unit.ca.builders import CLUSTER_ID
 from tests.unit.manager.dispatcher import wire
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, leading
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, leading
 from tests.unit.manager.dispatcher.streams import NODE, an_agent, serving
 
 GRPC, STREAM = pb.SESSION_TRANSPORT_GRPC, pb.SESSION_TRANSPORT_STREAM
@@ -37,13 +37,13 @@ OTHERS = [a_node(f"other{number}", id=f"other{number}") for number in range(99)]
 @pytest.fixture(autouse=True)
 def _quick_and_as_the_node(monkeypatch):
     monkeypatch.setattr(adapter, "peer_of", lambda _: Peer(NODE.id, pb.NODE_ROLE_WORKER, CLUSTER_ID))
-    monkeypatch.setattr(changeover, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(transport_switch, "INTERVAL_SECONDS", 0.01)
 
 
 @dataclass
 class Swarm:
     dispatcher: Dispatcher
-    link: LeaderLink
+    link: ManagerClient
 
     async def session(self):
         await self.dispatcher.sessions.connected(NODE.id, is_patient=True)
@@ -68,16 +68,16 @@ async def a_swarm(state_dir, nodes, *, has_stream=True, prefers_stream=False):
         async with (
             serving(dispatcher if has_stream else None) as address,
             wire.serving(dispatcher, broker) as by_grpc,
-            asyncio.timeout(PATIENCE_SECONDS),
+            asyncio.timeout(TIMEOUT_SECONDS),
         ):
-            link = LeaderLink(
+            link = ManagerClient(
                 [address],
                 channel=lambda _: grpc.aio.insecure_channel(by_grpc),
                 dial=Dialer(lambda: CLUSTER.worker(NODE.id), AGENT_PROTOCOL),
                 rng=random.Random(3),
                 prefers_stream=prefers_stream,
             )
-            moving = asyncio.create_task(changeover.keep_on_transport(dispatcher, address))
+            moving = asyncio.create_task(transport_switch.keep_on_transport(dispatcher, address))
             try:
                 async with an_agent(link, state_dir):
                     yield Swarm(dispatcher, link)
@@ -87,7 +87,7 @@ async def a_swarm(state_dir, nodes, *, has_stream=True, prefers_stream=False):
 
 
 async def some_rounds():
-    await asyncio.sleep(20 * changeover.INTERVAL_SECONDS)
+    await asyncio.sleep(20 * transport_switch.INTERVAL_SECONDS)
 
 
 async def test_a_swarm_changes_to_the_stream_when_it_grows_and_back_when_it_shrinks(tmp_path):
@@ -145,8 +145,8 @@ async def test_an_agent_that_cannot_change_keeps_its_session(tmp_path, nodes, op
 
 
 async def test_a_leader_that_names_no_transport_gets_the_stream(tmp_path, monkeypatch):
-    monkeypatch.setattr(changeover, "transport_for", lambda *_: pb.SESSION_TRANSPORT_UNSPECIFIED)
-    monkeypatch.setattr(changeover, "MOVES_MAX", 0)
+    monkeypatch.setattr(transport_switch, "transport_for", lambda *_: pb.SESSION_TRANSPORT_UNSPECIFIED)
+    monkeypatch.setattr(transport_switch, "MOVES_MAX", 0)
     async with a_swarm(tmp_path, 1) as swarm:
         session = await swarm.session()
         if session.transport == GRPC:
@@ -165,8 +165,8 @@ async def test_an_agent_asks_a_manager_again_without_another_handshake():
         channels.append(grpc.aio.insecure_channel(address))
         return channels[-1]
 
-    async with wire.serving(follower, broker) as address, asyncio.timeout(PATIENCE_SECONDS):
-        link = LeaderLink([address], channel=channel, rng=random.Random(3))
+    async with wire.serving(follower, broker) as address, asyncio.timeout(TIMEOUT_SECONDS):
+        link = ManagerClient([address], channel=channel, rng=random.Random(3))
         link._slow.add(address)
         for _ in range(3):
             with pytest.raises(NotLeader):
@@ -181,9 +181,9 @@ async def test_an_agent_asks_a_manager_again_without_another_handshake():
 async def test_an_agent_gives_up_on_a_silent_manager_before_grpc_does():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        link = LeaderLink([address], channel=grpc.aio.insecure_channel, rng=random.Random(3))
+        link = ManagerClient([address], channel=grpc.aio.insecure_channel, rng=random.Random(3))
 
         with pytest.raises(Unavailable, match="does not answer"):
-            async with asyncio.timeout(PATIENCE_SECONDS), link.session():
+            async with asyncio.timeout(TIMEOUT_SECONDS), link.session():
                 pass
         await link.close()

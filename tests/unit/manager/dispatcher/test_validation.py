@@ -8,8 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Unavailable
-from swarmlet.manager.dispatcher import statuses
-from swarmlet.manager.dispatcher import validation as claims
+from swarmlet.manager.dispatcher import statuses, validation
 from swarmlet.manager.dispatcher.statuses import Report, StatusWriter
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, leading, stored
@@ -37,9 +36,9 @@ def test_the_error_of_a_task_is_cut_because_programs_write_it() -> None:
     report = pb.StatusReport()
     report.updates.add(task_id=task.id, status=pb.TaskStatus(err="x" * 1_000_000))
 
-    (update,) = claims.believable_updates(report, make_store(task).view.tasks)
+    (update,) = validation.believable_updates(report, make_store(task).view.tasks)
 
-    assert len(update.status.err) == claims.TEXT_LENGTH_MAX
+    assert len(update.status.err) == validation.TEXT_LENGTH_MAX
 
 
 async def test_a_task_may_publish_thousands_of_ports() -> None:
@@ -72,7 +71,7 @@ def test_a_status_that_no_store_should_hold_is_refused() -> None:
         update.status.endpoint_addresses.add(address="127.0.0.1", port=number)
 
     with pytest.raises(InvalidArgument):
-        claims.believable_updates(report, make_store(task).view.tasks)
+        validation.believable_updates(report, make_store(task).view.tasks)
 
 
 @pytest.mark.parametrize(
@@ -94,10 +93,10 @@ async def test_a_node_with_impossible_resources_gets_no_session(resources: pb.Re
 
 def test_a_description_has_a_size() -> None:
     description = pb.NodeDescription()
-    description.engine.labels["a"] = "b" * claims.DESCRIPTION_BYTES_MAX
+    description.engine.labels["a"] = "b" * validation.DESCRIPTION_BYTES_MAX
 
     with pytest.raises(InvalidArgument):
-        claims.check_description(description)
+        validation.check_description(description)
 
 
 def test_reports_that_cannot_be_stored_do_not_pile_up() -> None:

@@ -11,11 +11,11 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.agent_rpc import AgentCalls
+from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
@@ -38,14 +38,14 @@ async def serving(
     broker: LogBroker,
     leader_address: Callable[[], str] = lambda: "",
     reports: ReportCollector | None = None,
-    calls: AgentCalls | None = None,
+    calls: AgentRpc | None = None,
     port: int = 0,
 ) -> AsyncGenerator[str, None]:
     server = grpc.aio.server()
     reports = reports or ReportCollector(
         make_store(), dispatcher.sessions, now=lambda: NOW, rng=random.Random(5)
     )
-    calls = calls or AgentCalls(dispatcher.sessions, rng=random.Random(5))
+    calls = calls or AgentRpc(dispatcher.sessions, rng=random.Random(5))
     service = adapter.DispatcherService(dispatcher, broker, reports, calls, leader_address=leader_address)
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(service, server)
     port = server.add_insecure_port(f"127.0.0.1:{port}")
@@ -57,6 +57,6 @@ async def serving(
 
 
 def agent_at(addresses: list[str], state_dir: Path) -> AbstractAsyncContextManager[asyncio.Task[None]]:
-    link = LeaderLink(addresses, channel=grpc.aio.insecure_channel, rng=random.Random(3))
+    link = ManagerClient(addresses, channel=grpc.aio.insecure_channel, rng=random.Random(3))
     runtime = SimulatedRuntime("worker", behaviour=lambda _: Behaviour(log_lines=("hello",)))
     return running(make_agent(link, runtime, state_dir, node_id=NODE.id))

@@ -215,4 +215,4 @@ def test_a_pass_plans_a_bounded_number_of_new_tasks() -> None:
         assert not any(plan.gradual)
 
         assert len(plan.edits) == NEW_SLOTS_PER_PASS_MAX
-        assert plan.look_again == cluster.now
+        assert plan.requeue == cluster.now

@@ -17,7 +17,7 @@ def per_node(cluster: Cluster, name: str = "web") -> list[int]:
     return sorted(counts[node.id] for node in cluster.view.nodes)
 
 
-def ask(cluster: Cluster, name: str = "web") -> None:
+def send_request(cluster: Cluster, name: str = "web") -> None:
     def change(tx: Any) -> None:
         service = pb.Service()
         service.CopyFrom(cluster.service(name))
@@ -40,7 +40,7 @@ def lopsided(replicas: int = 6, **spec: Any) -> Cluster:
 
 def test_tasks_are_moved_until_no_move_helps() -> None:
     with lopsided() as cluster:
-        ask(cluster)
+        send_request(cluster)
         cluster.run(120)
 
         assert per_node(cluster) == [2, 2, 2]
@@ -50,7 +50,7 @@ def test_tasks_are_moved_until_no_move_helps() -> None:
 def test_tasks_stay_with_their_volumes() -> None:
     template = pb.TaskSpec(placement=pb.Placement(sticky_volumes=True))
     with lopsided(task_template=template) as cluster:
-        ask(cluster)
+        send_request(cluster)
         cluster.run(120)
 
         assert per_node(cluster) == [0, 0, 6]
@@ -67,7 +67,7 @@ def test_every_slot_is_served_all_the_time_and_one_task_is_moved_at_a_time() -> 
             most = max(most, len(cluster.wanted()))
 
         cluster.checks.append(count)
-        ask(cluster)
+        send_request(cluster)
         cluster.run(120)
 
         assert (fewest, most) == (6, 7)
@@ -79,7 +79,7 @@ def test_a_moved_task_that_fails_is_replaced_while_the_one_before_has_an_hour_to
     monkeypatch.setitem(BEHAVIOURS, "draining", Behaviour(stop_seconds=3000))
     container = pb.ContainerSpec(image="draining", stop_grace_period_ns=3600 * 10**9)
     with lopsided(replicas=2, task_template=pb.TaskSpec(container_spec=container)) as cluster:
-        ask(cluster)
+        send_request(cluster)
         cluster.run(30)
         (moved,) = (task for task in cluster.running() if task.moves_from)
         assert len(cluster.serving()) == 3
@@ -93,7 +93,7 @@ def test_a_moved_task_that_fails_is_replaced_while_the_one_before_has_an_hour_to
 def test_a_difference_of_one_is_left_alone() -> None:
     with lopsided(replicas=1) as cluster:
         (task,) = cluster.running()
-        ask(cluster)
+        send_request(cluster)
         cluster.run(60)
 
         assert [t.id for t in cluster.running()] == [task.id]
@@ -102,7 +102,7 @@ def test_a_difference_of_one_is_left_alone() -> None:
 def test_tasks_stay_where_their_constraints_keep_them() -> None:
     template = pb.TaskSpec(placement=pb.Placement(constraints=["node.labels.zone==x"]))
     with lopsided(task_template=template) as cluster:
-        ask(cluster)
+        send_request(cluster)
         cluster.run(60)
 
         assert per_node(cluster) == [0, 0, 6]
@@ -112,7 +112,7 @@ def test_a_constraint_that_came_after_the_tasks_does_not_keep_them_moving_for_ev
     with lopsided() as cluster:
         elsewhere = pb.TaskSpec(placement=pb.Placement(constraints=["node.hostname!=b"]))
         cluster.update_service(task_template=elsewhere)
-        ask(cluster)
+        send_request(cluster)
         cluster.run(120)
 
         assert per_node(cluster) == [0, 3, 3]
@@ -123,7 +123,7 @@ def test_preferences_are_evened_out_first() -> None:
     template = pb.TaskSpec()
     template.placement.preferences.add().spread.spread_descriptor = "node.labels.zone"
     with lopsided(replicas=8, task_template=template) as cluster:
-        ask(cluster)
+        send_request(cluster)
         cluster.run(200)
 
         assert per_node(cluster) == [2, 2, 4]
@@ -133,7 +133,7 @@ def test_nothing_is_moved_during_an_update() -> None:
     with lopsided(update_config=pb.UpdateConfig(parallelism=1, delay_ns=60 * 10**9)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(10)
-        ask(cluster)
+        send_request(cluster)
         cluster.run(60)
 
         assert not any(task.moves_from for task in cluster.tasks())
@@ -143,7 +143,7 @@ def test_a_task_that_does_not_come_to_run_elsewhere_stays_where_it_is() -> None:
     with lopsided(replicas=2) as cluster:
         before = {task.id for task in cluster.running()}
         cluster.unreachable = {node.id for node in cluster.view.nodes if node.description.hostname != "a"}
-        ask(cluster)
+        send_request(cluster)
         cluster.run(60)
         assert len(cluster.wanted()) == 3
 

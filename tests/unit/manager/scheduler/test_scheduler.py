@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.scheduler.node_set import Ledger
+from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.store.store import Store
 from tests.builders import GIB, NOW, a_node, a_service, a_task, make_store
@@ -125,8 +125,8 @@ def test_a_task_that_fits_nowhere_is_told_why(objects: list[pb.Node], message: s
 
 def test_of_several_constraints_the_ones_that_are_not_satisfied_are_named() -> None:
     template = pb.TaskSpec()
-    wanted = ["node.role==worker", "node.labels.zone==east", "node.labels.disk == ssd"]
-    template.placement.constraints.extend(wanted)
+    desired = ["node.role==worker", "node.labels.zone==east", "node.labels.disk == ssd"]
+    template.placement.constraints.extend(desired)
     service = a_service(task_template=template)
     nodes = [a_node(labels={"zone": "east"}), a_node(labels={"zone": "west"})]
     store = schedule(*nodes, service, a_waiting_task(service))
@@ -431,9 +431,9 @@ def test_accounts_of_nodes_on_which_nothing_changed_are_kept() -> None:
     nodes, service = [a_node("a"), a_node("b")], a_service()
     task = a_task(service, node_id=nodes[0].id)
     store = make_store(*nodes, service, task)
-    ledger = Ledger()
-    list(ledger.refresh(store.view))
-    before = dict(ledger.accounts)
+    node_set = NodeSet()
+    list(node_set.refresh(store.view))
+    before = dict(node_set.accounts)
 
     def stop(tx: Any) -> None:
         changed = pb.Task()
@@ -442,8 +442,8 @@ def test_accounts_of_nodes_on_which_nothing_changed_are_kept() -> None:
         tx.update(changed)
 
     now_or_never(store.update(stop))
-    list(ledger.refresh(store.view))
-    after = ledger.accounts
+    list(node_set.refresh(store.view))
+    after = node_set.accounts
 
     assert after[nodes[1].id] is before[nodes[1].id]
     assert after[nodes[0].id] is not before[nodes[0].id]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.balancer import factory as choice
+from swarmlet.network.balancer import factory
 
 
 class Found:
@@ -15,56 +15,56 @@ class Found:
 
 @pytest.fixture(autouse=True)
 def kernel_with_both(monkeypatch):
-    monkeypatch.setattr(choice, "why_no_ipv6", lambda: "")
-    monkeypatch.setattr(choice, "IpvsBalancer", lambda: Found("ipvs"))
-    monkeypatch.setattr(choice, "NftablesBalancer", lambda: Found("nftables"))
-    monkeypatch.setattr(choice, "DualStack", lambda ipv4, _ipv6: ipv4)
-    monkeypatch.setattr(choice, "NftablesOfFamily", lambda _family: Found("nftables"))
-    monkeypatch.setattr(choice, "has_settings", lambda: True)
-    monkeypatch.setattr(choice, "has_iptables", lambda: True)
-    monkeypatch.setattr(choice, "has_ipvs_rules", lambda: False)
-    monkeypatch.setattr(choice, "has_nftables_rules", lambda: False)
-    monkeypatch.setattr(choice.subprocess, "run", lambda *_, **__: None)
+    monkeypatch.setattr(factory, "why_no_ipv6", lambda: "")
+    monkeypatch.setattr(factory, "IpvsBalancer", lambda: Found("ipvs"))
+    monkeypatch.setattr(factory, "NftablesBalancer", lambda: Found("nftables"))
+    monkeypatch.setattr(factory, "DualStack", lambda ipv4, _ipv6: ipv4)
+    monkeypatch.setattr(factory, "NftablesOfFamily", lambda _family: Found("nftables"))
+    monkeypatch.setattr(factory, "has_settings", lambda: True)
+    monkeypatch.setattr(factory, "has_iptables", lambda: True)
+    monkeypatch.setattr(factory, "has_ipvs_rules", lambda: False)
+    monkeypatch.setattr(factory, "has_nftables_rules", lambda: False)
+    monkeypatch.setattr(factory.subprocess, "run", lambda *_, **__: None)
 
 
 def test_ipvs_balances_where_all_is_there_for_it():
-    chosen = choice.choose_balancer()
+    chosen = factory.choose_balancer()
 
     assert (chosen.name, chosen.make().name) == ("ipvs", "ipvs")
 
 
 def test_without_nftables_for_ipv6_services_are_balanced_by_their_ipv4_addresses_alone(monkeypatch):
-    monkeypatch.setattr(choice, "why_no_ipv6", lambda: "the kernel has none")
+    monkeypatch.setattr(factory, "why_no_ipv6", lambda: "the kernel has none")
 
-    chosen = choice.choose_balancer()
+    chosen = factory.choose_balancer()
 
     assert (chosen.make().name, chosen.balances_ipv6) == ("ipvs", False)
 
 
 def test_nftables_do_where_they_are_asked_for():
-    chosen = choice.choose_balancer("nftables")
+    chosen = factory.choose_balancer("nftables")
 
     assert (chosen.name, chosen.make().name) == ("nftables", "nftables")
 
 
 def test_ipvs_that_is_asked_for_has_no_fallback(monkeypatch):
-    monkeypatch.setattr(choice, "has_iptables", lambda: False)
+    monkeypatch.setattr(factory, "has_iptables", lambda: False)
 
     with pytest.raises(FailedPrecondition, match="install the package iptables"):
-        choice.choose_balancer("ipvs")
+        factory.choose_balancer("ipvs")
 
 
 def test_nftables_do_where_the_program_iptables_is_missing(monkeypatch):
-    monkeypatch.setattr(choice, "has_iptables", lambda: False)
+    monkeypatch.setattr(factory, "has_iptables", lambda: False)
 
-    chosen = choice.choose_balancer()
+    chosen = factory.choose_balancer()
 
     assert (chosen.name, chosen.make().name) == ("nftables", "nftables")
 
 
 @pytest.mark.parametrize("without_ipv6", ["", "the kernel has none"])
 def test_nftables_do_in_a_container_whose_users_are_remapped(monkeypatch, without_ipv6):
-    monkeypatch.setattr(choice, "why_no_ipv6", lambda: without_ipv6)
-    monkeypatch.setattr(choice, "has_settings", lambda: False)
+    monkeypatch.setattr(factory, "why_no_ipv6", lambda: without_ipv6)
+    monkeypatch.setattr(factory, "has_settings", lambda: False)
 
-    assert choice.choose_balancer().make().name == "nftables"
+    assert factory.choose_balancer().make().name == "nftables"

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.network.diagnostics import probes
-from swarmlet.network.diagnostics import report as examination
-from swarmlet.network.diagnostics.report import PAIRS_MAX, Faults, Vantage, choose_pairs, examine
+from swarmlet.network.diagnostics import report as network_report
+from swarmlet.network.diagnostics.report import PAIRS_MAX, Drift, ProbeSource, choose_pairs, diagnose
 from swarmlet.network.netlink import underlay
 from swarmlet.network.overlay_spec import Difference
 from swarmlet.network.table import EndpointTable
@@ -108,17 +108,19 @@ class Kernel:
     def __init__(self, passes: Mapping[Address, int], names: Mapping[str, Any] | None = None) -> None:
         self.passes = passes
         self.names = names if names is not None else {"web": ["10.0.1.2"], "tasks.web": [str(OWN)]}
-        self.engine_answers = True
+        self.engine_responds = True
 
     async def echo(
-        self, sock: object, asked: Sequence[tuple[Address, int]], rng: random.Random
-    ) -> probes.Answers[tuple[Address, int]]:
-        return probes.Answers({each: b"" for each in asked if each[1] <= self.passes.get(each[0], 0)})
+        self, sock: object, requested: Sequence[tuple[Address, int]], rng: random.Random
+    ) -> probes.ProbeResponses[tuple[Address, int]]:
+        return probes.ProbeResponses(
+            {each: b"" for each in requested if each[1] <= self.passes.get(each[0], 0)}
+        )
 
     async def resolve(
         self, sock: object, server: str, names: Sequence[str], rng: random.Random
     ) -> Mapping[str, Any]:
-        if server == examination.ENGINES_RESOLVER and not self.engine_answers:
+        if server == network_report.ENGINES_RESOLVER and not self.engine_responds:
             return dict.fromkeys(names, "no answer")
         return {name: self.names.get(name, []) for name in names}
 
@@ -136,9 +138,9 @@ async def run(work: Callable[[], Any]) -> Any:
 async def report_of(
     kernel: Kernel,
     monkeypatch: pytest.MonkeyPatch,
-    faults: Faults | None = None,
+    faults: Drift | None = None,
     has_ipv6: bool = False,
-    **asked: Any,
+    **requested: Any,
 ) -> pb.NetworkReport:
     monkeypatch.setattr(probes, "echo", kernel.echo)
     monkeypatch.setattr(probes, "resolve", kernel.resolve)
@@ -146,13 +148,13 @@ async def report_of(
     monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
     monkeypatch.setattr(probes, "answers_tcp", kernel.answers_tcp)
     monkeypatch.setattr(underlay, "own_mtu", lambda *_: 1450)
-    return await examine(
-        pb.NetworkExamination(network_ids=["n1"], **asked),
+    return await diagnose(
+        pb.NetworkExamination(network_ids=["n1"], **requested),
         node_id="here",
         address=IPv4Address("192.0.2.1"),
         table=a_table(has_ipv6=has_ipv6),
-        faults=faults or Faults(),
-        containers=[Vantage(run, {"n1": OWN}, addresses6={"n1": OWN6} if has_ipv6 else {})],
+        faults=faults or Drift(),
+        containers=[ProbeSource(run, {"n1": OWN}, addresses6={"n1": OWN6} if has_ipv6 else {})],
         rng=random.Random(3),
     )
 
@@ -214,7 +216,7 @@ async def test_names_are_asked_for_in_every_container(monkeypatch: pytest.Monkey
 async def test_it_is_said_which_resolver_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel = Kernel({}, {"web": "no answer", "tasks.web": "no answer"})
     neither = await report_of(kernel, monkeypatch)
-    kernel.names, kernel.engine_answers = {"web": ["10.0.1.2"]}, False
+    kernel.names, kernel.engine_responds = {"web": ["10.0.1.2"]}, False
     engines = await report_of(kernel, monkeypatch)
 
     assert neither.names[0].error == "the engine's resolver fails (no answer), and so does the node's"
@@ -225,7 +227,7 @@ async def test_faults_are_told_with_their_place(monkeypatch: pytest.MonkeyPatch)
     fdb = Difference("fdb", "no FDB entry")
     lost = Difference("attachment", f"the interface of {MAC_OF_OWN} is gone")
     of_another = Difference("attachment", "the interface of 02:42:0a:00:01:63 is gone")
-    faults = Faults({"n1": [fdb, lost, of_another], "n2": [fdb]})
+    faults = Drift({"n1": [fdb, lost, of_another], "n2": [fdb]})
     faults.drift = [
         ({"n1": OWN}, {"service": 2, "names": 0}),
         ({"n2": OTHER}, {"service": 1}),
@@ -258,13 +260,13 @@ async def test_a_container_that_has_just_ended_stops_nothing(
 
     kernel = Kernel({})
     await report_of(kernel, monkeypatch)
-    report = await examine(
+    report = await diagnose(
         pb.NetworkExamination(network_ids=["n1"]),
         node_id="here",
         address=IPv4Address("192.0.2.1"),
         table=a_table(),
-        faults=Faults(),
-        containers=[Vantage(gone, {"n1": OWN})],
+        faults=Drift(),
+        containers=[ProbeSource(gone, {"n1": OWN})],
         rng=random.Random(3),
     )
 
@@ -282,11 +284,11 @@ async def test_echo_requests_are_answered_by_who_is_there_up_to_what_the_interfa
     monkeypatch: pytest.MonkeyPatch, local: Address
 ) -> None:
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.2,))
-    asked = [(local, 84), (local, 1450), (local, 65_530)]
+    requested = [(local, 84), (local, 1450), (local, 65_530)]
     with probes.echo_socket(local.version) as sock:
-        found = await probes.echo(sock, [*asked, (local, 65_537)], random.Random(1))
+        found = await probes.echo(sock, [*requested, (local, 65_537)], random.Random(1))
 
-    assert set(found.answered) == set(asked)
+    assert set(found.answered) == set(requested)
     assert list(found.refused) == [(local, 65_537)]
 
 

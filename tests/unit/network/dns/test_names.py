@@ -5,14 +5,14 @@ from __future__ import annotations
 from ipaddress import ip_address
 from itertools import permutations
 
-from swarmlet.network.dns.names import Addresses, Asker, NamedNetwork, NamedService, NamedTask, NameTable
+from swarmlet.network.dns.names import Addresses, DnsClient, NamedNetwork, NamedService, NamedTask, NameTable
 from tests.unit.network.dnstables import BOTH, FIRST, SECOND, TABLE, VIP
 
 ON_BACK = {"n-back": BOTH["n-back"]}
 
 
 def addresses(name, asking=BOTH, table=TABLE):
-    found = table.lookup(table.asker(asking), name)
+    found = table.lookup(table.dns_client(asking), name)
     return None if found is None else tuple(map(str, found.addresses))
 
 
@@ -28,7 +28,7 @@ def test_tasks_leads_to_every_replica_also_by_an_alias() -> None:
 
 def test_a_service_without_a_virtual_ip_leads_to_its_tasks() -> None:
     assert addresses("cache") == ("10.0.2.9",)
-    found = TABLE.lookup(TABLE.asker(BOTH), "cache")
+    found = TABLE.lookup(TABLE.dns_client(BOTH), "cache")
     assert found is not None
     assert found.rotates
 
@@ -58,14 +58,14 @@ def test_a_name_with_its_network_asks_that_network_only() -> None:
 def test_names_of_networks_that_the_client_is_not_on_are_not_known() -> None:
     assert addresses("web", ON_BACK) is None
     assert addresses("web.front", ON_BACK) is None
-    assert TABLE.reverse(TABLE.asker(ON_BACK), FIRST) is None
+    assert TABLE.reverse(TABLE.dns_client(ON_BACK), FIRST) is None
 
 
 def test_a_service_that_nobody_serves_still_has_its_name() -> None:
     table = NameTable([NamedNetwork("n", "net", services=(NamedService("idle"),))])
 
-    assert table.lookup(Asker(("n",)), "idle") == Addresses((), rotates=True)
-    assert table.lookup(Asker(("n",)), "other") is None
+    assert table.lookup(DnsClient(("n",)), "idle") == Addresses((), rotates=True)
+    assert table.lookup(DnsClient(("n",)), "other") is None
 
 
 def test_an_alias_that_services_share_leads_to_all_of_them() -> None:
@@ -74,14 +74,14 @@ def test_an_alias_that_services_share_leads_to_all_of_them() -> None:
 
     table = NameTable([NamedNetwork("n", "net", services=(blue, green))])
 
-    assert table.lookup(Asker(("n",)), "app") == Addresses((FIRST, SECOND), rotates=True)
-    assert table.lookup(Asker(("n",)), "blue") == Addresses((FIRST,))
+    assert table.lookup(DnsClient(("n",)), "app") == Addresses((FIRST, SECOND), rotates=True)
+    assert table.lookup(DnsClient(("n",)), "blue") == Addresses((FIRST,))
 
 
 def test_addresses_are_called_by_task_or_service_and_network() -> None:
-    assert TABLE.reverse(TABLE.asker(BOTH), SECOND) == "web.2.bbb.front"
-    assert TABLE.reverse(TABLE.asker(BOTH), VIP) == "web.front"
-    assert TABLE.reverse(TABLE.asker(BOTH), ip_address("10.9.9.9")) is None
+    assert TABLE.reverse(TABLE.dns_client(BOTH), SECOND) == "web.2.bbb.front"
+    assert TABLE.reverse(TABLE.dns_client(BOTH), VIP) == "web.front"
+    assert TABLE.reverse(TABLE.dns_client(BOTH), ip_address("10.9.9.9")) is None
 
 
 def a_stack(name, *, at):

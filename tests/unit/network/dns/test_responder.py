@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
-from swarmlet.network.dns.responder import Ask, Responder
+from swarmlet.network.dns.responder import ForwardQuery, Responder
 from tests.unit.network.dnstables import BOTH, TABLE
 
 SCOPE = BOTH
@@ -23,7 +23,7 @@ def responder(table: NameTable | None = TABLE) -> Responder:
     return made
 
 
-def ask(
+def send_request(
     name: str, kind: str = "A", *, of: Responder | None = None, over_tcp: bool = False, edns: int = 0
 ) -> DNSRecord:
     query = DNSRecord.question(name, kind)
@@ -37,8 +37,8 @@ def ask(
     return answer
 
 
-def values(answer: DNSRecord) -> list[str]:
-    return [str(record.rdata) for record in answer.rr]
+def values(response: DNSRecord) -> list[str]:
+    return [str(record.rdata) for record in response.rr]
 
 
 def many(count: int) -> NameTable:
@@ -50,89 +50,91 @@ def many(count: int) -> NameTable:
 
 
 def test_a_name_is_answered_with_its_virtual_ip_for_five_seconds() -> None:
-    answer = ask("web")
+    response = send_request("web")
 
-    assert values(answer) == ["10.0.1.2"]
-    assert (answer.rr[0].ttl, answer.header.aa, answer.header.rcode) == (5, 1, RCODE.NOERROR)
+    assert values(response) == ["10.0.1.2"]
+    assert (response.rr[0].ttl, response.header.aa, response.header.rcode) == (5, 1, RCODE.NOERROR)
 
 
 def test_the_question_comes_back_as_it_was_written() -> None:
-    answer = ask("tAsKs.WeB")
+    response = send_request("tAsKs.WeB")
 
-    assert str(answer.q.qname) == "tAsKs.WeB."
-    assert len(answer.rr) == 2
+    assert str(response.q.qname) == "tAsKs.WeB."
+    assert len(response.rr) == 2
 
 
 def test_equal_addresses_take_turns_in_coming_first() -> None:
     of = responder()
 
-    firsts = {values(ask("tasks.web", of=of))[0] for _ in range(40)}
+    firsts = {values(send_request("tasks.web", of=of))[0] for _ in range(40)}
 
     assert firsts == {"10.0.1.3", "10.0.1.4"}
 
 
 def test_a_name_without_ipv6_has_an_empty_answer_and_is_not_denied() -> None:
-    answer = ask("web", "AAAA")
+    response = send_request("web", "AAAA")
 
-    assert (answer.header.rcode, values(answer)) == (RCODE.NOERROR, [])
-    assert ask("web", "MX").header.rcode == RCODE.NOERROR
+    assert (response.header.rcode, values(response)) == (RCODE.NOERROR, [])
+    assert send_request("web", "MX").header.rcode == RCODE.NOERROR
 
 
 def test_ipv6_addresses_are_answered() -> None:
     service = NamedService("six", virtual_ips=(ip_address("10.0.1.2"), ip_address("fd00::2")))
     of = responder(NameTable([NamedNetwork("n-front", "front", services=(service,))]))
 
-    assert values(ask("six", "AAAA", of=of)) == ["fd00::2"]
-    assert values(ask("six", "A", of=of)) == ["10.0.1.2"]
+    assert values(send_request("six", "AAAA", of=of)) == ["fd00::2"]
+    assert values(send_request("six", "A", of=of)) == ["10.0.1.2"]
 
 
 def test_addresses_are_answered_with_names() -> None:
-    assert values(ask("4.1.0.10.in-addr.arpa", "PTR")) == ["web.2.bbb.front."]
-    assert values(ask("2.1.0.10.IN-ADDR.arpa", "PTR")) == ["web.front."]
+    assert values(send_request("4.1.0.10.in-addr.arpa", "PTR")) == ["web.2.bbb.front."]
+    assert values(send_request("2.1.0.10.IN-ADDR.arpa", "PTR")) == ["web.front."]
 
 
 def test_what_no_network_knows_is_for_somebody_upstream() -> None:
     for name, kind in (("example.com", "A"), ("9.9.9.10.in-addr.arpa", "PTR"), ("x.ip6.arpa", "PTR")):
         response = responder().respond(bytes(DNSRecord.question(name, kind).pack()), SCOPE, over_tcp=False)
-        assert isinstance(response, Ask) and response.bytes_max == 512
+        assert isinstance(response, ForwardQuery) and response.bytes_max == 512
 
 
 def test_before_the_first_table_nothing_is_denied() -> None:
-    assert ask("web", of=responder(None)).header.rcode == RCODE.SERVFAIL
+    assert send_request("web", of=responder(None)).header.rcode == RCODE.SERVFAIL
 
 
 def test_a_new_table_is_used_at_once() -> None:
     of = responder()
-    ask("web", of=of)
+    send_request("web", of=of)
 
     of.use(many(1))
 
-    assert isinstance(of.respond(bytes(DNSRecord.question("web").pack()), SCOPE, over_tcp=False), Ask)
-    assert values(ask("big", of=of)) == ["10.0.0.1"]
+    assert isinstance(
+        of.respond(bytes(DNSRecord.question("web").pack()), SCOPE, over_tcp=False), ForwardQuery
+    )
+    assert values(send_request("big", of=of)) == ["10.0.0.1"]
 
 
 def test_an_answer_that_does_not_fit_asks_for_tcp() -> None:
     of = responder(many(300))
 
-    assert ask("big", of=of).header.tc == 1
-    assert len(values(ask("big", of=of, over_tcp=True))) == 300
-    assert ask("big", of=of, edns=1232).header.tc == 1
+    assert send_request("big", of=of).header.tc == 1
+    assert len(values(send_request("big", of=of, over_tcp=True))) == 300
+    assert send_request("big", of=of, edns=1232).header.tc == 1
 
 
 def test_a_client_that_does_not_ask_over_tcp_is_told_as_much_as_fits() -> None:
     of = responder(many(100))
 
     # A header and the question take 21 of 512 bytes, an IPv4 address 16, an IPv6 address 28.
-    assert len(set(values(ask("big", of=of)))) == 30
-    assert len(set(values(ask("big", "AAAA", of=of)))) == 17
-    assert len(set(values(ask("big", "ANY", of=of)))) == 22
+    assert len(set(values(send_request("big", of=of)))) == 30
+    assert len(set(values(send_request("big", "AAAA", of=of)))) == 17
+    assert len(set(values(send_request("big", "ANY", of=of)))) == 22
 
 
 def test_a_client_that_takes_more_is_given_more() -> None:
     of = responder(many(60))
 
-    assert ask("big", of=of).header.tc == 1
-    assert len(values(ask("big", of=of, edns=4096))) == 60
+    assert send_request("big", of=of).header.tc == 1
+    assert len(values(send_request("big", of=of, edns=4096))) == 60
 
 
 def test_each_of_two_clients_hears_of_its_own_networks() -> None:
@@ -140,7 +142,7 @@ def test_each_of_two_clients_hears_of_its_own_networks() -> None:
     query = bytes(DNSRecord.question("web").pack())
 
     assert isinstance(of.respond(query, {"n-front": SCOPE["n-front"]}, over_tcp=False), bytes)
-    assert isinstance(of.respond(query, {"n-back": SCOPE["n-back"]}, over_tcp=False), Ask)
+    assert isinstance(of.respond(query, {"n-back": SCOPE["n-back"]}, over_tcp=False), ForwardQuery)
 
 
 def test_answers_are_not_answered() -> None:

@@ -62,15 +62,15 @@ async def upstream_server(elsewhere: Elsewhere) -> AsyncIterator[Nameserver]:
             elsewhere.asked += 1
             if not elsewhere.answers:
                 return
-            answer = elsewhere.answer(data)
+            response = elsewhere.answer(data)
             if elsewhere.wrong_id_first:
-                self.transport.sendto(bytes([answer[0] ^ 1]) + answer[1:], addr)
-            self.transport.sendto(answer, addr)
+                self.transport.sendto(bytes([response[0] ^ 1]) + response[1:], addr)
+            self.transport.sendto(response, addr)
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-        answer = elsewhere.answer(packet)
-        writer.write(len(answer).to_bytes(2, "big") + answer)
+        response = elsewhere.answer(packet)
+        writer.write(len(response).to_bytes(2, "big") + response)
         writer.close()
 
     udp, tcp = bound()
@@ -101,12 +101,12 @@ async def resolver(
 
 
 async def over_udp(port: int, name: str, kind: str = "A") -> DNSRecord:
-    answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     class Protocol(asyncio.DatagramProtocol):
         def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-            if not answer.done():
-                answer.set_result(data)
+            if not response.done():
+                response.set_result(data)
 
     transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
         Protocol, remote_addr=(HOST, port)
@@ -115,7 +115,7 @@ async def over_udp(port: int, name: str, kind: str = "A") -> DNSRecord:
     try:
         transport.sendto(query.pack())
         async with asyncio.timeout(30):
-            reply = DNSRecord.parse(await answer)
+            reply = DNSRecord.parse(await response)
     finally:
         transport.close()
     assert reply.header.id == query.header.id
@@ -124,17 +124,17 @@ async def over_udp(port: int, name: str, kind: str = "A") -> DNSRecord:
 
 async def over_tcp(port: int, *names: str) -> list[DNSRecord]:
     reader, writer = await asyncio.open_connection(HOST, port)
-    answers = []
+    responses = []
     try:
         for name in names:
             packet = bytes(DNSRecord.question(name).pack())
             writer.write(len(packet).to_bytes(2, "big") + packet)
             async with asyncio.timeout(30):
                 length = int.from_bytes(await reader.readexactly(2), "big")
-                answers.append(DNSRecord.parse(await reader.readexactly(length)))
+                responses.append(DNSRecord.parse(await reader.readexactly(length)))
     finally:
         writer.close()
-    return answers
+    return responses
 
 
 async def test_names_are_answered_over_udp_and_tcp() -> None:
@@ -173,9 +173,9 @@ async def test_the_next_nameserver_is_asked_when_one_is_silent() -> None:
         upstream_server(Elsewhere()) as speaking,
         resolver([silent, speaking], try_seconds=0.2) as (_, port),
     ):
-        answer = await over_udp(port, "example.com")
+        response = await over_udp(port, "example.com")
 
-    assert [str(r.rdata) for r in answer.rr] == ["192.0.2.1"]
+    assert [str(r.rdata) for r in response.rr] == ["192.0.2.1"]
 
 
 async def test_a_question_that_nobody_answers_fails_and_is_not_denied() -> None:
@@ -193,9 +193,9 @@ async def test_an_answer_to_another_question_is_not_believed() -> None:
         upstream_server(Elsewhere(wrong_id_first=True)) as nameserver,
         resolver([nameserver]) as (_, port),
     ):
-        answer = await over_udp(port, "example.com")
+        response = await over_udp(port, "example.com")
 
-    assert [str(r.rdata) for r in answer.rr] == ["192.0.2.1"]
+    assert [str(r.rdata) for r in response.rr] == ["192.0.2.1"]
 
 
 async def test_a_flood_of_unknown_names_is_bounded() -> None:
@@ -204,11 +204,11 @@ async def test_a_flood_of_unknown_names_is_bounded() -> None:
         upstream = Upstream(rng=random.Random(1), try_seconds=0.2)
         query = bytes(DNSRecord.question("example.com").pack())
 
-        answers = await asyncio.gather(
-            *(upstream.ask(query, [nameserver], over_tcp=False) for _ in range(2 * QUERIES_MAX))
+        responses = await asyncio.gather(
+            *(upstream.send_request(query, [nameserver], over_tcp=False) for _ in range(2 * QUERIES_MAX))
         )
 
-    assert answers == [None] * (2 * QUERIES_MAX)
+    assert responses == [None] * (2 * QUERIES_MAX)
     assert elsewhere.asked <= QUERIES_MAX
 
 

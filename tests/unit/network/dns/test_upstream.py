@@ -41,21 +41,21 @@ def _answer(query: bytes) -> bytes:
 async def test_questions_go_out_from_the_sockets_that_are_given(over_tcp: bool) -> None:
     seen: list[str] = []
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def response(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         seen.append(writer.get_extra_info("peername")[0])
         length = await reader.readexactly(2)
         writer.write(length + _answer(await reader.readexactly(int.from_bytes(length, "big"))))
         await writer.drain()
         writer.close()
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    server = await asyncio.start_server(response, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
         lambda: _Echo(seen), local_addr=("127.0.0.1", port)
     )
     upstream = Upstream(rng=random.Random(1)).elsewhere(_from_another_address, try_seconds=10)
 
-    answered = await upstream.ask(QUERY, [Nameserver("127.0.0.1", port)], over_tcp=over_tcp)
+    answered = await upstream.send_request(QUERY, [Nameserver("127.0.0.1", port)], over_tcp=over_tcp)
 
     transport.close()
     server.close()
@@ -84,8 +84,8 @@ async def test_the_next_server_is_asked_after_a_refusal(refusal):
         servers.append((transport, Nameserver("127.0.0.1", transport.get_extra_info("sockname")[1])))
     upstream = Upstream(rng=random.Random(1), try_seconds=10)
 
-    answered = await upstream.ask(QUERY, [server for _, server in servers], over_tcp=False)
-    refused = await upstream.ask(QUERY, [servers[0][1]], over_tcp=False)
+    answered = await upstream.send_request(QUERY, [server for _, server in servers], over_tcp=False)
+    refused = await upstream.send_request(QUERY, [servers[0][1]], over_tcp=False)
 
     for transport, _ in servers:
         transport.close()

@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from swarmlet.network.ingress import routing_mesh as ingress
+from swarmlet.network.ingress import routing_mesh
 from swarmlet.network.ingress.backend import Forward
 from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
 from tests.unit.network.conntrack import Conntrack, Flow
@@ -41,9 +41,9 @@ class Node:
                 self._conntrack.replaces_the_kernel(monkeypatch, directory)
                 return work()
 
-        monkeypatch.setattr(ingress, "Namespace", Namespace)
-        monkeypatch.setattr(ingress, "HostSide", lambda *_: place)
-        monkeypatch.setattr(ingress, "Inside", lambda *_: place)
+        monkeypatch.setattr(routing_mesh, "Namespace", Namespace)
+        monkeypatch.setattr(routing_mesh, "HostSide", lambda *_: place)
+        monkeypatch.setattr(routing_mesh, "NamespaceSide", lambda *_: place)
         backend = MagicMock()
         for rules in (backend.on_host.return_value, backend.inside.return_value):
             rules.write.return_value = 0
@@ -55,7 +55,7 @@ class Node:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Node:
-    monkeypatch.setattr(ingress, "BACKENDS", ())
+    monkeypatch.setattr(routing_mesh, "BACKENDS", ())
     return Node(monkeypatch, tmp_path)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.network.ingress import namespace as ingressplace
+from swarmlet.network.ingress import namespace as ingress_namespace
 from swarmlet.network.ingress.namespace import HostSide, Names
 from swarmlet.network.netfilter.iptables import Rules
 from swarmlet.network.netfilter.rulestate import RuleState
@@ -42,8 +42,8 @@ def test_engine_that_starts_after_the_daemon_has_its_users_refusals_hold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     firewall, generation = Firewall(), 1
-    monkeypatch.setattr(ingressplace, "has_iptables", lambda: True)
-    monkeypatch.setattr(ingressplace, "rule_state", lambda: RuleState(generation, ()))
+    monkeypatch.setattr(ingress_namespace, "has_iptables", lambda: True)
+    monkeypatch.setattr(ingress_namespace, "rule_state", lambda: RuleState(generation, ()))
     host = HostSide(Names("swi-1", Path("/run/netns/1")))
     monkeypatch.setattr(host, "_iptables", firewall)
 

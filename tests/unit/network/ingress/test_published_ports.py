@@ -49,7 +49,7 @@ class Embedded:
 async def test_what_the_kernel_cannot_publish_this_process_does(
     monkeypatch: pytest.MonkeyPatch, why_not: str, published: list[str]
 ) -> None:
-    async def choose_backend(wanted) -> tuple[PortBackend | None, str]:
+    async def choose_backend(desired) -> tuple[PortBackend | None, str]:
         return None if why_not else NFTABLES, why_not
 
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
@@ -68,7 +68,7 @@ async def test_what_the_kernel_cannot_publish_this_process_does(
 async def test_no_program_on_the_host_gets_a_port_that_the_kernel_publishes(
     monkeypatch: pytest.MonkeyPatch, kind: socket.SocketKind
 ) -> None:
-    async def choose_backend(wanted) -> tuple[PortBackend, str]:
+    async def choose_backend(desired) -> tuple[PortBackend, str]:
         return NFTABLES, ""
 
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
@@ -109,7 +109,7 @@ async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: py
         read.extend(service.service_id for service in services)
         return ingress_ports(services, network_id)
 
-    async def choose_backend(wanted) -> tuple[PortBackend, str]:
+    async def choose_backend(desired) -> tuple[PortBackend, str]:
         return NFTABLES, ""
 
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: kernel)
@@ -136,10 +136,10 @@ async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: py
 async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[tuple[str, int]] = []
+    requested: list[tuple[str, int]] = []
 
     async def nobody_refuses(_: object, at: Iterable[tuple[str, int]]) -> list[OSError]:
-        asked.extend(at)
+        requested.extend(at)
         return []
 
     monkeypatch.setattr(module, "refusals", nobody_refuses)
@@ -150,5 +150,5 @@ async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
         table, ports, pb.NetworkExamination(), node_id="here", address=IPv4Address("192.0.2.1")
     )
 
-    assert asked == [("127.0.0.1", 8081)]
+    assert requested == [("127.0.0.1", 8081)]
     assert [probe.answered for probe in report.ports] == [True]

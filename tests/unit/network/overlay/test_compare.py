@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 from pyroute2.netlink.rtnl import RTM_NEWNEIGH
 
-from swarmlet.network.netlink import fdb as entries
+from swarmlet.network.netlink import fdb
 from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry
 from swarmlet.network.netlink.rtnetlink import Change, attributes
 from swarmlet.network.overlay.compare import (
@@ -70,12 +70,12 @@ def kernel_neighbours(table: Mapping[bytes, bytes], changes: Iterable[Change]) -
 
 
 def forwarding_entry(mac: bytes, vtep: bytes, state: int = NOARP | PERMANENT) -> Entry:
-    payload = entries.forward_to_vtep(LINK, mac, vtep).payload
+    payload = fdb.forward_to_vtep(LINK, mac, vtep).payload
     return Entry(LINK, mac, vtep, state, True, payload)
 
 
 def neighbour_entry(address: bytes, mac: bytes, state: int = PERMANENT) -> Entry:
-    return Entry(LINK, mac, address, state, True, entries.add_neighbour(LINK, address, mac).payload)
+    return Entry(LINK, mac, address, state, True, fdb.add_neighbour(LINK, address, mac).payload)
 
 
 @given(
@@ -121,18 +121,18 @@ def test_the_short_way_ends_where_the_long_one_does(
     staying: frozenset[OverlayPeer], going: frozenset[OverlayPeer], coming: frozenset[OverlayPeer]
 ) -> None:
     before, after = staying | going, staying | coming
-    had, wanted = entries_of(before), entries_of(after)
+    had, desired = entries_of(before), entries_of(after)
 
     turn = turn_between(before, after, had)
 
     changes = changes_of(LINK, turn)
     on_device = [change for change in changes if _is_fdb(change)]
     others = [change for change in changes if not _is_fdb(change)]
-    assert turn.applied_to(had) == wanted
+    assert turn.applied_to(had) == desired
     assert kernel_forwarding({mac: [vtep] for mac, vtep in had.forwarding.items()}, on_device) == {
-        mac: [vtep] for mac, vtep in wanted.forwarding.items()
+        mac: [vtep] for mac, vtep in desired.forwarding.items()
     }
-    assert kernel_neighbours(had.neighbours, others) == wanted.neighbours
+    assert kernel_neighbours(had.neighbours, others) == desired.neighbours
 
 
 def test_peers_that_contradict_each_other_mean_the_same_in_any_order() -> None:
@@ -156,7 +156,7 @@ def test_an_entry_that_the_kernel_may_forget_is_written_again() -> None:
 
     assert [step.change.kind for step in stale] == [RTM_NEWNEIGH]
     assert [step.drift for step in forgotten] == [False, True]
-    assert forgotten[-1].change == entries.forward_to_vtep(LINK, mac, vtep)
+    assert forgotten[-1].change == fdb.forward_to_vtep(LINK, mac, vtep)
 
 
 def _is_fdb(change: Change) -> bool:

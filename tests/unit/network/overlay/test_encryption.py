@@ -18,15 +18,15 @@ from swarmlet.network.netlink import xfrm
 from swarmlet.network.netlink.rtnetlink import Change
 from swarmlet.network.netlink.xfrm import Policy, State
 from swarmlet.network.overlay.encryption import (
+    DesiredStates,
     Peering,
     Step,
-    WantedStates,
+    desired_states,
     policy_steps,
     spi_of,
     state_of,
     state_steps,
     use_of,
-    wanted_states,
 )
 from swarmlet.network.overlay_spec import EncryptionKeys, KeyUse
 from tests.builders import NOW
@@ -68,13 +68,13 @@ class Node:
         self.own = own
         self.others = frozenset(others) - {own}
         self.kernel = Kernel()
-        self.wanted: WantedStates | None = None
+        self.wanted: DesiredStates | None = None
 
     def steps(self, keys: EncryptionKeys, *, settle: bool) -> list[Step]:
-        wanted = wanted_states(Peering(self.own, self.others, keys))
+        desired = desired_states(Peering(self.own, self.others, keys))
         found = list(self.kernel.states.values())
-        steps = state_steps(wanted, self.wanted, found, settle=settle)
-        self.wanted = wanted
+        steps = state_steps(desired, self.wanted, found, settle=settle)
+        self.wanted = desired
         return steps
 
     def sends_with(self, other: IPv4Address) -> list[State]:
@@ -93,20 +93,20 @@ def test_at_every_moment_everybody_reads_everybody_in_whatever_order_they_hear_o
     data: st.DataObject,
 ) -> None:
     nodes = [Node(own, (ONE, TWO, THREE)) for own in (ONE, TWO, THREE)]
-    told = generations(5)
+    reported = generations(5)
     for node in nodes:
-        for step in node.steps(told[0], settle=True):
+        for step in node.steps(reported[0], settle=True):
             for change in step.changes:
                 node.kernel.do(change)
     heard = [0] * len(nodes)
 
-    while min(heard) < len(told) - 1:
+    while min(heard) < len(reported) - 1:
         # Nobody is more than one change behind: the next one is half a day later.
         behind = [number for number, at in enumerate(heard) if at == min(heard)]
         number = data.draw(st.sampled_from(behind))
         heard[number] += 1
         for settle in (False, True):
-            for step in nodes[number].steps(told[heard[number]], settle=settle):
+            for step in nodes[number].steps(reported[heard[number]], settle=settle):
                 for change in step.changes:
                     nodes[number].kernel.do(change)
                     assert_readable(nodes)
@@ -114,7 +114,7 @@ def test_at_every_moment_everybody_reads_everybody_in_whatever_order_they_hear_o
 
     for node in nodes:
         assert len(node.kernel.states) == 2 * (3 + 1)
-        assert node.steps(told[-1], settle=True) == []
+        assert node.steps(reported[-1], settle=True) == []
 
 
 def test_the_first_keys_can_be_sent_with_at_once_and_later_ones_have_been_known_for_a_change() -> None:
@@ -180,25 +180,25 @@ def test_another_key_in_a_states_place_is_replaced_and_one_that_the_kernel_hides
     state = state_of(ONE, TWO, 1, SECRET)
     other, hidden = (State(ONE, TWO, state.spi, key) for key in (bytes([1] * 36), bytes(36)))
 
-    [step] = state_steps(WantedStates([], [state]), WantedStates([], [state]), [other], settle=True)
+    [step] = state_steps(DesiredStates([], [state]), DesiredStates([], [state]), [other], settle=True)
 
     assert [change.what for change in step.changes] == [
         f"removing the key for {state}",
         f"adding the key for {state}",
     ]
     assert step.drift
-    assert state_steps(WantedStates([], [state]), None, [hidden], settle=True) == []
+    assert state_steps(DesiredStates([], [state]), None, [hidden], settle=True) == []
 
 
 def test_a_key_is_worn_when_half_of_what_can_be_sent_with_it_was_sent_to_somebody() -> None:
     keys = EncryptionKeys(2, {1: SECRET, 2: SECRET, 3: SECRET})
-    wanted = wanted_states(Peering(ONE, frozenset([TWO, THREE]), keys))
-    fresh, other = wanted.sending
+    desired = desired_states(Peering(ONE, frozenset([TWO, THREE]), keys))
+    fresh, other = desired.sending
 
-    assert use_of(keys, wanted, []) == KeyUse(3, 0)
-    assert use_of(keys, wanted, [fresh, replace(other, sent=1 << 31)]) == KeyUse(3, 2)
-    assert use_of(keys, wanted, [replace(other, sent=(1 << 31) - 1)]) == KeyUse(3, 0)
-    assert use_of(keys, wanted, [replace(wanted.reading[0], sent=1 << 32)]) == KeyUse(3, 0)
+    assert use_of(keys, desired, []) == KeyUse(3, 0)
+    assert use_of(keys, desired, [fresh, replace(other, sent=1 << 31)]) == KeyUse(3, 2)
+    assert use_of(keys, desired, [replace(other, sent=(1 << 31) - 1)]) == KeyUse(3, 0)
+    assert use_of(keys, desired, [replace(desired.reading[0], sent=1 << 32)]) == KeyUse(3, 0)
 
 
 def test_both_directions_are_required_and_what_is_not_wanted_goes() -> None:
@@ -217,8 +217,8 @@ def test_no_key_is_in_what_a_log_would_show() -> None:
     keys = EncryptionKeys(1, {1: SECRET})
     peering = Peering(ONE, frozenset([TWO]), keys)
 
-    said = " ".join(f"{each} {each!r}" for each in (state, keys, peering, xfrm.add_state(state)))
+    output = " ".join(f"{each} {each!r}" for each in (state, keys, peering, xfrm.add_state(state)))
 
     for secret in (SECRET, state.key):
-        assert repr(secret)[2:-1] not in said
-        assert secret.hex() not in said
+        assert repr(secret)[2:-1] not in output
+        assert secret.hex() not in output

@@ -148,7 +148,7 @@ async def test_a_container_that_leaves_while_the_disk_is_full_leaves_nothing(
 async def test_join_without_any_manager_is_refused_in_time(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "TABLE_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(driver, "TABLE_TIMEOUT_SECONDS", 0.05)
     plane = await node.plane()
     await node.attached(plane)
 
@@ -252,8 +252,8 @@ async def test_a_guest_may_not_have_an_ipv6_address_of_others(node: Node) -> Non
         await plane.driver.attach("engine1", "e1", ADDRESS, {}, IPv6Interface("fd00:1::9/64"))
 
     await plane.driver.attach("engine1", "e1", ADDRESS, {}, IPv6Interface("fd00:1::ffff:ffff:a00:109/64"))
-    (guest,) = plane.guests()
-    assert guest.address6 == "fd00:1::ffff:ffff:a00:109/64"
+    (standalone,) = plane.guests()
+    assert standalone.address6 == "fd00:1::ffff:ffff:a00:109/64"
 
 
 @pytest.mark.parametrize(
@@ -299,7 +299,7 @@ async def test_a_guest_is_plugged_in_when_the_managers_know_of_it(node: Node) ->
 async def test_a_guest_joins_late_without_a_manager_and_is_remembered(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "KNOWN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(driver, "KNOWN_TIMEOUT_SECONDS", 0.05)
     plane = await node.plane()
     await plane.apply(guest_table())
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
@@ -308,7 +308,7 @@ async def test_a_guest_joins_late_without_a_manager_and_is_remembered(
     assert await node.join(plane) == "swl1"
 
     successor = await node.plane()
-    assert [guest.address for guest in successor.guests()] == ["10.0.1.9/24"]
+    assert [standalone.address for standalone in successor.guests()] == ["10.0.1.9/24"]
 
 
 async def test_who_gets_the_address_of_a_container_that_vanished_unsaid_keeps_it(node: Node) -> None:
@@ -323,7 +323,7 @@ async def test_who_gets_the_address_of_a_container_that_vanished_unsaid_keeps_it
     await plane.driver.detach("e1")
 
     assert node.overlays.plugged == {"02:42:0a:00:01:09"}
-    assert [guest.endpoint_id for guest in plane.guests()] == ["e2"]
+    assert [standalone.endpoint_id for standalone in plane.guests()] == ["e2"]
 
 
 async def test_a_guest_that_leaves_before_its_names_are_set_up_is_left_without_them(

@@ -98,9 +98,9 @@ async def test_a_network_is_told_with_its_options(engine: Engine) -> None:
         "com.docker.network.enable_ipv6": False,
     }
 
-    answer = await engine.call("NetworkDriver.CreateNetwork", {"NetworkID": "n1", "Options": options})
+    response = await engine.call("NetworkDriver.CreateNetwork", {"NetworkID": "n1", "Options": options})
 
-    assert answer == {}
+    assert response == {}
     assert engine.host.calls == [("network", "n1", {"swarmlet.network": "abc"})]
 
 
@@ -118,9 +118,9 @@ async def test_an_endpoint_gets_its_hardware_address_unless_the_engine_gave_it_t
 async def test_another_hardware_address_which_no_node_would_send_to_is_refused(engine: Engine) -> None:
     chosen = {**ENDPOINT, "Interface": {"Address": "10.9.1.5/24", "MacAddress": "02:42:00:00:00:01"}}
 
-    answer = await engine.call("NetworkDriver.CreateEndpoint", chosen)
+    response = await engine.call("NetworkDriver.CreateEndpoint", chosen)
 
-    assert 'leave out "--mac-address"' in answer.get("Err", "")
+    assert 'leave out "--mac-address"' in response.get("Err", "")
     assert engine.host.calls == []
 
 
@@ -143,17 +143,17 @@ async def test_an_endpoint_with_something_else_for_its_ipv6_address_is_refused(
 
 
 async def test_join_names_the_interface_and_no_gateway(engine: Engine) -> None:
-    answer = await engine.call(
+    response = await engine.call(
         "NetworkDriver.Join", {"EndpointID": "e1", "SandboxKey": "/run/docker/netns/x"}
     )
 
-    assert answer == {"InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"}}
+    assert response == {"InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"}}
 
 
 async def test_what_the_host_refuses_is_the_engines_error(engine: Engine) -> None:
-    answer = await engine.call("NetworkDriver.Join", {"EndpointID": "e9", "SandboxKey": "/x"})
+    response = await engine.call("NetworkDriver.Join", {"EndpointID": "e9", "SandboxKey": "/x"})
 
-    assert answer == {"Err": "endpoint e9 was not created"}
+    assert response == {"Err": "endpoint e9 was not created"}
 
 
 async def test_a_defect_is_an_error_of_one_call(engine: Engine) -> None:
@@ -188,11 +188,11 @@ async def test_garbage_is_refused_and_does_no_harm(engine: Engine, body: bytes) 
 
 @pytest.mark.parametrize("address", ["", "10.9.1.5/99", "fd00::1/64", "x", None, {"a": 1}])
 async def test_an_endpoint_without_a_proper_address_is_refused(engine: Engine, address: object) -> None:
-    answer = await engine.call(
+    response = await engine.call(
         "NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": {"Address": address}}
     )
 
-    assert "Err" in answer
+    assert "Err" in response
     assert engine.host.calls == []
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network.proxy import port_probes as portprobes
+from swarmlet.network.proxy import port_probes
 from swarmlet.network.proxy.port_probes import probe_host_ports
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
@@ -17,7 +17,7 @@ from tests.unit.network.servers import HOST, Server, a_table
 
 
 async def asked(proxy: PortProxy) -> pb.PortProbe:
-    report = await proxy.examine(pb.NetworkExamination())
+    report = await proxy.diagnose(pb.NetworkExamination())
     assert report.asked_ports
     (probe,) = report.ports
     return probe
@@ -83,15 +83,15 @@ async def test_a_datagram_reaches_a_task_on_either_kind_of_address(
 async def test_ports_of_a_node_behind_a_router_are_asked_at_an_address_that_it_has(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[tuple[str, int]] = []
+    requested: list[tuple[str, int]] = []
 
     async def nobody_refuses(_: object, at: Iterable[tuple[str, int]]) -> list[OSError]:
-        asked.extend(at)
+        requested.extend(at)
         return []
 
-    monkeypatch.setattr(portprobes, "refusals", nobody_refuses)
+    monkeypatch.setattr(port_probes, "refusals", nobody_refuses)
     port = pb.PortConfig(published_port=8080, publish_mode=pb.PUBLISH_MODE_HOST)
 
     await probe_host_ports([("web", port)], "web", "192.0.2.1")
 
-    assert asked == [(HOST, 8080)]
+    assert requested == [(HOST, 8080)]

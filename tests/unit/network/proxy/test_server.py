@@ -21,7 +21,7 @@ from swarmlet.util.task_set import cancel
 from tests.freeport import free_port
 from tests.unit.network.servers import (
     HOST,
-    PATIENCE_SECONDS,
+    TIMEOUT_SECONDS,
     Server,
     a_table,
     connected,
@@ -45,9 +45,9 @@ async def test_connections_are_spread_over_the_endpoints(proxy: PortProxy) -> No
     servers = [await Server(name).start() for name in ("a", "b", "c")]
     await proxy.apply(a_table(port, *(s.endpoint() for s in servers)))
 
-    answers = [await get(port) for _ in range(9)]
+    responses = [await get(port) for _ in range(9)]
 
-    assert sorted(answers) == [b"a"] * 3 + [b"b"] * 3 + [b"c"] * 3
+    assert sorted(responses) == [b"a"] * 3 + [b"b"] * 3 + [b"c"] * 3
     for server in servers:
         await server.kill()
 
@@ -72,9 +72,9 @@ async def test_a_refused_endpoint_is_passed_over(proxy: PortProxy) -> None:
     await dead.kill()
     await proxy.apply(a_table(port, dead.endpoint(), alive.endpoint()))
 
-    answers = [await get(port, "POST") for _ in range(6)]
+    responses = [await get(port, "POST") for _ in range(6)]
 
-    assert answers == [b"alive"] * 6
+    assert responses == [b"alive"] * 6
     await alive.kill()
 
 
@@ -155,12 +155,12 @@ async def test_rolling_replacement_loses_no_request(proxy: PortProxy) -> None:
     port = free_port()
     servers = [await Server(f"old{i}", delay_seconds=0.01).start() for i in range(3)]
     await proxy.apply(a_table(port, *(s.endpoint() for s in servers)))
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     done = asyncio.Event()
 
     async def load() -> None:
         while not done.is_set():
-            answers.append(await get(port, "POST"))
+            responses.append(await get(port, "POST"))
 
     clients = [asyncio.create_task(load()) for _ in range(8)]
     for i in range(3):
@@ -170,12 +170,12 @@ async def test_rolling_replacement_loses_no_request(proxy: PortProxy) -> None:
         await old.kill()
         servers[i] = await Server(f"new{i}", delay_seconds=0.01).start()
         await proxy.apply(a_table(port, *(s.endpoint() for s in servers)))
-    await eventually(lambda: answers[-3:].count(b"") == 0 and len(answers) > 50)
+    await eventually(lambda: responses[-3:].count(b"") == 0 and len(responses) > 50)
     done.set()
     await asyncio.gather(*clients)
 
-    assert answers.count(b"") == 0
-    assert {b"new0", b"new1", b"new2"} <= set(answers)
+    assert responses.count(b"") == 0
+    assert {b"new0", b"new1", b"new2"} <= set(responses)
     for server in servers:
         await server.kill()
 
@@ -208,7 +208,7 @@ async def test_a_connection_that_does_not_end_holds_apply_up_only_for_a_while_an
     async with connected(port) as (reader, writer):
         writer.write(b"one")
         assert await reader.readexactly(3) == b"one"
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await proxy.apply(a_table(port, server.endpoint(DRAINING)))
             await proxy.apply(a_table(port))
         writer.write(b"two")
@@ -224,7 +224,7 @@ async def test_half_closed_connections_stay_half_closed(proxy: PortProxy) -> Non
     async with connected(port) as (reader, writer):
         writer.write(b"x" * 300_000)
         writer.write_eof()
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             assert await reader.read() == b"300000"
     await server.kill()
 
@@ -249,7 +249,7 @@ async def test_a_slow_reader_stops_the_sender(proxy: PortProxy) -> None:
         client.setblocking(False)
         await asyncio.get_running_loop().sock_connect(client, (HOST, port))
         before = -1
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while before != sent or sent == 0:
                 before = sent
                 await asyncio.sleep(0.3)
@@ -258,7 +258,7 @@ async def test_a_slow_reader_stops_the_sender(proxy: PortProxy) -> None:
         assert sent < 64 * 1024 * 1024
         enough = sent + 1_000_000
         received = 0
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while received < enough:
                 received += len(await asyncio.get_running_loop().sock_recv(client, 1 << 20))
     await server.kill()
@@ -430,10 +430,10 @@ async def test_datagrams_reach_a_task_and_come_back(proxy: PortProxy) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.setblocking(False)
         await loop.sock_sendto(client, b"ping", (HOST, port))
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            answer = await loop.sock_recv(client, 100)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            response = await loop.sock_recv(client, 100)
 
-    assert answer == b"ping"
+    assert response == b"ping"
     server.close()
 
 

@@ -9,10 +9,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
-from swarmlet.network.proxy import task_ports as taskports
+from swarmlet.network.proxy import task_ports
 from swarmlet.network.proxy.task_ports import TaskPorts
 from tests.freeport import free_port
-from tests.unit.network.servers import HOST, PATIENCE_SECONDS, Server, get
+from tests.unit.network.servers import HOST, TIMEOUT_SECONDS, Server, get
 
 
 async def test_in_a_lab_tasks_are_reported_where_they_are() -> None:
@@ -23,7 +23,7 @@ async def test_in_a_lab_tasks_are_reported_where_they_are() -> None:
 
 
 async def test_a_task_on_loopback_is_relayed_from_the_nodes_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(taskports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
     server = await Server("task").start()
     relays = TaskPorts(HOST, "127.0.0.2")
 
@@ -55,7 +55,7 @@ async def test_a_node_behind_a_router_relays_from_an_address_that_it_has() -> No
 
 
 async def test_relays_listen_where_firewalls_can_let_them_through(monkeypatch) -> None:
-    monkeypatch.setattr(taskports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
     relays = TaskPorts(HOST, "127.0.0.2")
     protocols = (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP)
 
@@ -64,16 +64,16 @@ async def test_relays_listen_where_firewalls_can_let_them_through(monkeypatch) -
     )
 
     assert [address.protocol for address in exposed] == list(protocols)
-    assert all(address.port in taskports.RELAY_PORTS for address in exposed)
+    assert all(address.port in task_ports.RELAY_PORTS for address in exposed)
     # One that somebody else has is passed over; when all are taken, any other does.
     monkeypatch.setattr(relays, "_relay_ports", itertools.repeat(exposed[0].port))
     (other,) = await relays.expose("u", [pb.EndpointAddress(address=HOST, port=1)])
-    assert other.port not in taskports.RELAY_PORTS
+    assert other.port not in task_ports.RELAY_PORTS
     relays.close()
 
 
 async def test_a_relays_port_is_not_soon_another_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(taskports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
     relays = TaskPorts(HOST, "127.0.0.2")
     address = pb.EndpointAddress(address=HOST, port=1)
 
@@ -90,8 +90,8 @@ async def _get_at(address: pb.EndpointAddress) -> bytes:
 
 
 def at(port: int, published: int) -> pb.EndpointAddress:
-    asked = pb.PortConfig(published_port=published, target_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
-    return pb.EndpointAddress(target_port=80, address=HOST, port=port, host_ports=[asked])
+    requested = pb.PortConfig(published_port=published, target_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
+    return pb.EndpointAddress(target_port=80, address=HOST, port=port, host_ports=[requested])
 
 
 async def reached(port: int) -> bytes | None:
@@ -112,7 +112,7 @@ async def test_a_port_is_published_from_when_its_program_listens_until_it_has_en
     server = Server("task")
     server.port = target
     await server.start()
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while await reached(number) != b"task":  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
@@ -131,7 +131,7 @@ async def test_a_program_may_listen_on_the_hosts_port_itself(advertised: str) ->
 
     with capture_logs() as logs:
         await proxy.expose("one", [at(number, number)])
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while not logs:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 

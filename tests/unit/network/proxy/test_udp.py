@@ -12,7 +12,7 @@ import pytest
 from swarmlet.network.proxy import udp
 from swarmlet.network.proxy.backends import Backend, BackendPool, Route
 from swarmlet.network.proxy.udp import Address, UdpForwarder
-from tests.unit.network.servers import HOST, PATIENCE_SECONDS
+from tests.unit.network.servers import HOST, TIMEOUT_SECONDS
 
 
 async def test_a_datagram_that_a_task_refuses_is_answered_by_another() -> None:
@@ -28,7 +28,7 @@ async def test_a_datagram_that_a_task_refuses_is_answered_by_another() -> None:
         pool.update(Route(active=(begins_late, Backend("task", HOST, task.getsockname()[1]))))
         forwarder = UdpForwarder(pool, HOST, 0)
 
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await loop.sock_sendto(client, b"question", (HOST, forwarder.port))
             question, sender = await loop.sock_recvfrom(task, 100)
             await loop.sock_sendto(task, b"answer to " + question, sender)
@@ -47,13 +47,13 @@ async def test_the_answer_comes_from_the_address_that_was_asked(listening: str) 
         pool.update(Route(active=(Backend("task", HOST, task.getsockname()[1]),)))
         forwarder = UdpForwarder(pool, listening, 0)
 
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            for asked in ("127.0.0.2", "127.0.0.3"):
-                await loop.sock_sendto(client, b"question", (asked, forwarder.port))
-            for asked in ("127.0.0.2", "127.0.0.3"):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            for requested in ("127.0.0.2", "127.0.0.3"):
+                await loop.sock_sendto(client, b"question", (requested, forwarder.port))
+            for requested in ("127.0.0.2", "127.0.0.3"):
                 _, sender = await loop.sock_recvfrom(task, 100)
                 await loop.sock_sendto(task, b"answer", sender)
-                assert await loop.sock_recvfrom(client, 100) == (b"answer", (asked, forwarder.port))
+                assert await loop.sock_recvfrom(client, 100) == (b"answer", (requested, forwarder.port))
         forwarder.close()
 
 
@@ -70,7 +70,7 @@ async def test_a_new_client_is_served_however_many_there_were_before(monkeypatch
         async def ask(client: socket.socket) -> Address:
             """Returns where the task sees the client."""
             client.setblocking(False)
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await loop.sock_sendto(client, b"question", (HOST, forwarder.port))
                 _, sender = await loop.sock_recvfrom(task, 100)
                 await loop.sock_sendto(task, b"answer", sender)
@@ -108,7 +108,7 @@ async def test_only_the_datagram_that_a_task_refuses_goes_to_another_task(
         pool.update(Route(active=tuple(backends)))
         forwarder = UdpForwarder(pool, HOST, 0)
 
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await loop.sock_sendto(client, b"first line", (HOST, forwarder.port))
             assert await loop.sock_recv(dies, 100) == b"first line"
             await asyncio.sleep(0.3)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.node.backup import file_format as backupfile
+from swarmlet.node.backup import file_format
 
 HEADER = pb.BackupHeader(cluster_id="cluster", node_id="node", raft_index=42, raft_term=3)
 STATE = b"what the cluster knows" * 4
@@ -21,14 +21,14 @@ STATE = b"what the cluster knows" * 4
 def cheap_keys() -> object:
     """Hundreds of keys are made in here; how expensive one is does not matter to any test."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(backupfile, "SCRYPT_N", 2)
+        patch.setattr(file_format, "SCRYPT_N", 2)
         yield
 
 
 @settings(deadline=None)
 @given(state=st.binary(max_size=200), passphrase=st.none() | st.text(min_size=1))
 def test_what_was_saved_is_read(state: bytes, passphrase: str | None) -> None:
-    sealed = backupfile.decode(backupfile.encode(HEADER, state, passphrase), "file")
+    sealed = file_format.decode(file_format.encode(HEADER, state, passphrase), "file")
 
     assert sealed.open(passphrase) == state
     assert sealed.is_encrypted == (passphrase is not None)
@@ -39,7 +39,7 @@ def test_a_passphrase_may_be_in_any_encoding() -> None:
     # As the environment has it in Latin-1.
     passphrase = "gr\udcfcn"
 
-    sealed = backupfile.decode(backupfile.encode(HEADER, STATE, passphrase), "file")
+    sealed = file_format.decode(file_format.encode(HEADER, STATE, passphrase), "file")
 
     assert sealed.open(passphrase) == STATE
 
@@ -48,39 +48,39 @@ def test_a_passphrase_may_be_in_any_encoding() -> None:
 @settings(deadline=None)
 @given(data=st.data())
 def test_a_file_that_was_cut_short_is_refused(passphrase: str | None, data: st.DataObject) -> None:
-    content = backupfile.encode(HEADER, STATE, passphrase)
+    content = file_format.encode(HEADER, STATE, passphrase)
     end = data.draw(st.integers(0, len(content) - 1))
 
     with pytest.raises(InvalidArgument, match=r"not a backup|damaged or incomplete"):
-        backupfile.decode(content[:end], "file")
+        file_format.decode(content[:end], "file")
 
 
 @pytest.mark.parametrize("passphrase", [None, "secret"])
 @settings(deadline=None)
 @given(data=st.data())
 def test_a_flipped_bit_is_found(passphrase: str | None, data: st.DataObject) -> None:
-    content = bytearray(backupfile.encode(HEADER, STATE, passphrase))
+    content = bytearray(file_format.encode(HEADER, STATE, passphrase))
     bit = data.draw(st.integers(0, len(content) * 8 - 1))
 
     content[bit // 8] ^= 1 << bit % 8
 
     with pytest.raises(InvalidArgument, match=r"^file "):
-        backupfile.decode(bytes(content), "file")
+        file_format.decode(bytes(content), "file")
 
 
 @settings(deadline=None)
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused_with_a_reason(data: bytes) -> None:
     with pytest.raises(InvalidArgument):
-        backupfile.decode(data, "file")
+        file_format.decode(data, "file")
     with pytest.raises(InvalidArgument):
-        backupfile.decode(backupfile.MAGIC + data, "file")
+        file_format.decode(file_format.MAGIC + data, "file")
 
 
 def test_a_backup_opens_with_the_unlock_key_that_sealed_it_and_with_nothing_else() -> None:
     key, other = bytes(range(32)), bytes(range(1, 33))
-    content = backupfile.encode(HEADER, STATE, None, unlock_key=key)
-    sealed = backupfile.decode(content, "file")
+    content = file_format.encode(HEADER, STATE, None, unlock_key=key)
+    sealed = file_format.decode(content, "file")
 
     assert sealed.is_encrypted
     assert sealed.needs_unlock_key
@@ -96,7 +96,7 @@ def test_a_backup_opens_with_the_unlock_key_that_sealed_it_and_with_nothing_else
 @settings(deadline=None)
 @given(right=st.text(min_size=1), wrong=st.text(min_size=1))
 def test_a_wrong_passphrase_is_called_so(right: str, wrong: str) -> None:
-    sealed = backupfile.decode(backupfile.encode(HEADER, STATE, right), "file")
+    sealed = file_format.decode(file_format.encode(HEADER, STATE, right), "file")
     if right == wrong:
         return
 
@@ -105,31 +105,31 @@ def test_a_wrong_passphrase_is_called_so(right: str, wrong: str) -> None:
 
 
 def test_an_encrypted_file_does_not_open_without_a_passphrase() -> None:
-    sealed = backupfile.decode(backupfile.encode(HEADER, STATE, "secret"), "file")
+    sealed = file_format.decode(file_format.encode(HEADER, STATE, "secret"), "file")
 
     with pytest.raises(InvalidArgument, match="passphrase is needed"):
         sealed.open(None)
 
 
 def test_nothing_of_the_state_is_readable_in_an_encrypted_file() -> None:
-    content = backupfile.encode(HEADER, STATE, "secret")
+    content = file_format.encode(HEADER, STATE, "secret")
 
     assert STATE[:8] not in content
-    assert content != backupfile.encode(HEADER, STATE, "secret")
+    assert content != file_format.encode(HEADER, STATE, "secret")
 
 
 def test_a_header_that_asks_for_an_absurd_key_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    content = backupfile.encode(HEADER, STATE, "secret")
-    monkeypatch.setattr(backupfile, "SCRYPT_BYTES_MAX", 1)
+    content = file_format.encode(HEADER, STATE, "secret")
+    monkeypatch.setattr(file_format, "SCRYPT_BYTES_MAX", 1)
 
     with pytest.raises(InvalidArgument, match="cannot read"):
-        backupfile.decode(content, "file")
+        file_format.decode(content, "file")
 
 
 def test_a_file_is_written_for_its_owner_alone(tmp_path: Path) -> None:
     path = tmp_path / "backup"
 
-    backupfile.write(path, b"content", overwrite=False)
+    file_format.write(path, b"content", overwrite=False)
 
     assert path.read_bytes() == b"content"
     assert path.stat().st_mode & 0o777 == 0o600
@@ -141,10 +141,10 @@ def test_an_existing_file_is_only_replaced_when_asked_for(tmp_path: Path) -> Non
     path.write_bytes(b"older")
 
     with pytest.raises(FileExistsError):
-        backupfile.write(path, b"newer", overwrite=False)
+        file_format.write(path, b"newer", overwrite=False)
     assert path.read_bytes() == b"older"
     assert list(tmp_path.iterdir()) == [path]
-    backupfile.write(path, b"newer", overwrite=True)
+    file_format.write(path, b"newer", overwrite=True)
 
     assert path.read_bytes() == b"newer"
     assert path.stat().st_mode & 0o777 == 0o600
@@ -154,12 +154,12 @@ def test_an_existing_file_is_only_replaced_when_asked_for(tmp_path: Path) -> Non
     ("n", "r", "p"), [(65536, 1, 1), (2, 1, 1 << 22), (1 << 21, 8, 1), (3, 8, 1), (2, 0, 1)]
 )
 def test_a_key_that_would_take_too_long_is_refused_before_it_is_made(n: int, r: int, p: int) -> None:
-    file = backupfile.encode(pb.BackupHeader(), b"state", "passphrase")
-    sealed = backupfile.decode(file, "f")
+    file = file_format.encode(pb.BackupHeader(), b"state", "passphrase")
+    sealed = file_format.decode(file, "f")
     header = sealed.header
     header.encryption.scrypt_n, header.encryption.scrypt_r, header.encryption.scrypt_p = n, r, p
     encoded = header.SerializeToString()
-    body = backupfile.MAGIC + len(encoded).to_bytes(4, "little") + encoded + sealed._payload
+    body = file_format.MAGIC + len(encoded).to_bytes(4, "little") + encoded + sealed._payload
 
     with pytest.raises(InvalidArgument, match="cannot read"):
-        backupfile.decode(body + hashlib.sha256(body).digest(), "f")
+        file_format.decode(body + hashlib.sha256(body).digest(), "f")

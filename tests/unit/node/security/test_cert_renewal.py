@@ -16,8 +16,8 @@ from swarmlet.api import pb
 from swarmlet.ca.identity import Identity
 from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.node.connection_warnings import way_back
-from swarmlet.node.security import cert_renewal as identities
-from swarmlet.node.security.cert_renewal import IdentityKeeper
+from swarmlet.node.security import cert_renewal
+from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.transport.authorization import Peer
 from tests.sim.clock import run_virtually
 from tests.unit.ca.builders import MANAGER, WORKER, Cluster
@@ -48,8 +48,8 @@ class Authority:
         return pb.RenewCertificateResponse(certificate_pem=certificate_pem, role=peer.role)
 
 
-def kept(identity: Identity, authority: Authority, now: Callable[[], datetime]) -> IdentityKeeper:
-    return IdentityKeeper(
+def kept(identity: Identity, authority: Authority, now: Callable[[], datetime]) -> CertificateRenewer:
+    return CertificateRenewer(
         identity=identity,
         save=lambda _identity, _lock: None,
         managers=list,
@@ -124,9 +124,9 @@ def test_a_node_with_a_valid_certificate_needs_no_way_back() -> None:
 async def test_a_node_that_cannot_renew_any_more_says_what_to_do(
     role: pb.NodeRole.ValueType, advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, "RETRY_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(cert_renewal, "RETRY_SECONDS_MAX", 0.01)
     old = Cluster().identity("n1", role, signed_ago=timedelta(days=100))
-    keeper = IdentityKeeper(
+    keeper = CertificateRenewer(
         identity=old,
         save=lambda _identity, _lock: None,
         managers=list,
@@ -140,6 +140,6 @@ async def test_a_node_that_cannot_renew_any_more_says_what_to_do(
         async with asyncio.timeout(0.2):
             await keeper.run()
 
-    said = next(entry for entry in logs if entry["log_level"] == "error")
-    assert f"expired at {old.not_after}" in said["what_to_do"]
-    assert advice in said["what_to_do"]
+    output = next(entry for entry in logs if entry["log_level"] == "error")
+    assert f"expired at {old.not_after}" in output["what_to_do"]
+    assert advice in output["what_to_do"]

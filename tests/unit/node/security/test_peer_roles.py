@@ -17,7 +17,7 @@ from swarmlet.node import manager as manager_module
 from swarmlet.node import membership
 from swarmlet.node.manager import Manager
 from swarmlet.node.membership import MembershipServicer
-from swarmlet.node.security.peer_roles import PeerGuard, Standing
+from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
@@ -60,8 +60,8 @@ def a_store(**roles: pb.NodeRole.ValueType) -> Store:
     return make_store(pb.Cluster(id="c1"), *nodes)
 
 
-def standing(store: Store, raft: FakeRaft) -> Standing:
-    return Standing(store, cast(RaftNode, raft))
+def standing(store: Store, raft: FakeRaft) -> PeerRoles:
+    return PeerRoles(store, cast(RaftNode, raft))
 
 
 def caller(node_id: str = "m2", role_version: int = 10) -> Peer:
@@ -164,7 +164,7 @@ class FakeContext:
         raise Refused(code, text)
 
 
-async def ask(
+async def send_request(
     monkeypatch: pytest.MonkeyPatch, raft: FakeRaft, store: Store, request: Any, context: FakeContext
 ) -> None:
     monkeypatch.setattr(membership, "peer_of", lambda _: caller())
@@ -180,7 +180,7 @@ async def test_a_demoted_manager_does_not_come_back_into_the_group(monkeypatch: 
     raft = FakeRaft()
 
     with pytest.raises(Refused) as refused:
-        await ask(monkeypatch, raft, a_store(m2=WORKER), JOIN, FakeContext())
+        await send_request(monkeypatch, raft, a_store(m2=WORKER), JOIN, FakeContext())
 
     assert refused.value.args == (
         grpc.StatusCode.FAILED_PRECONDITION,
@@ -195,7 +195,7 @@ async def test_who_is_a_manager_or_still_votes_is_let_in(
 ) -> None:
     raft = FakeRaft(*members)
 
-    await ask(monkeypatch, raft, a_store(m2=role), JOIN, FakeContext())
+    await send_request(monkeypatch, raft, a_store(m2=role), JOIN, FakeContext())
 
     assert raft.changes == [("add", "m2")]
 
@@ -204,7 +204,7 @@ async def test_only_the_leader_sends_a_manager_away(monkeypatch: pytest.MonkeyPa
     context = FakeContext()
 
     with pytest.raises(Refused) as refused:
-        await ask(monkeypatch, FakeRaft(is_leader=False), a_store(m2=WORKER), JOIN, context)
+        await send_request(monkeypatch, FakeRaft(is_leader=False), a_store(m2=WORKER), JOIN, context)
 
     assert refused.value.args[0] is NotLeader().code
     assert LEADER in context.trailers.values()
@@ -214,7 +214,7 @@ async def test_a_demoted_manager_takes_away_no_vote_but_its_own(monkeypatch: pyt
     raft, store = FakeRaft(), a_store(m2=WORKER, m3=MANAGER)
 
     with pytest.raises(Refused, match="is not a swarm manager any more"):
-        await ask(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m3"), FakeContext())
-    await ask(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m2"), FakeContext())
+        await send_request(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m3"), FakeContext())
+    await send_request(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m2"), FakeContext())
 
     assert raft.changes == [("remove", "m2")]

@@ -1,4 +1,4 @@
-"""Sockets that outlive the daemon: those that systemd passes, and those of a keeper."""
+"""Sockets that outlive the daemon: those that systemd passes, and those of a socket holder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.node.sockets import holder as keeper
+from swarmlet.node.sockets import holder
 from swarmlet.node.sockets.listeners import Listeners
 from swarmlet.transport.local_socket import bind_private
 
@@ -116,15 +116,15 @@ def test_the_socket_for_tasks_is_never_put_where_a_link_leads(place):
 
 
 def test_without_a_daemon_a_keeper_refuses_clients_and_ends_once_nobody_needs_it(place, monkeypatch):
-    monkeypatch.setattr(keeper, "RESTARTING_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(holder, "RESTARTING_TIMEOUT_SECONDS", 0.0)
     with bind_private(place / "keeper") as handover, bind_private(place / "api") as listener:
         handover.listen()
         listener.listen()
-        running = threading.Thread(target=keeper._Keeper(str(place / "a"), handover, [listener]).run)
+        running = threading.Thread(target=holder._SocketHolder(str(place / "a"), handover, [listener]).run)
         running.start()
 
         assert "daemon is not running" in response(ping(place / "api"))
-        keeper.connect(place / "keeper").close()
+        holder.connect(place / "keeper").close()
         running.join()
 
     assert list(place.iterdir()) == []

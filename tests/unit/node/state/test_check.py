@@ -93,9 +93,9 @@ def test_any_flipped_bit_of_the_journal_is_found_and_stays(left: Left, data: st.
     left.journal.write_bytes(content)
     before = contents(left.path)
 
-    said = errors(left)
+    output = errors(left)
 
-    assert any("journal" in text for text in said)
+    assert any("journal" in text for text in output)
     assert contents(left.path) == before
     left.journal.write_bytes(whole)
 
@@ -199,10 +199,10 @@ def test_damage_is_named(left: Left, damage: Callable[[Left], None], said: str) 
 
 
 def test_an_expired_certificate_and_a_wrong_clock_are_errors(left: Left) -> None:
-    for moment, said in ((timedelta(days=400), "expired"), (-timedelta(days=2), "not valid before")):
+    for moment, output in ((timedelta(days=400), "expired"), (-timedelta(days=2), "not valid before")):
         texts = [f.text for f in examine(left.path, NOW + moment) if f.level == "error"]
 
-        assert len(texts) == 1 and said in texts[0]
+        assert len(texts) == 1 and output in texts[0]
 
 
 def test_a_version_from_the_future_is_an_error(left: Left) -> None:

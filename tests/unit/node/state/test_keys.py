@@ -23,7 +23,7 @@ from swarmlet.ca.root import RootCA
 from swarmlet.ca.unlockkey import InvalidUnlockKey
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keys import Locked, ManagerKeys, is_locked
-from swarmlet.node.state.keystore import Vault
+from swarmlet.node.state.keystore import KeyStore
 from tests.unit.node.statedirs import NOW
 
 FIRST, SECOND = (unlockkey.generate(random.Random(seed)) for seed in (1, 2))
@@ -54,11 +54,11 @@ def state(tmp_path: Path) -> Iterator[StateDir]:
         yield state
 
 
-def a_manager(state: StateDir, unlock_key: bytes = b"", version: int = 0) -> Vault:
-    vault = Vault.create(state, MANAGER, pb.ManagerLock(unlock_key=unlock_key, cluster_version=version))
-    vault.save(MANAGER)
+def a_manager(state: StateDir, unlock_key: bytes = b"", version: int = 0) -> KeyStore:
+    keystore = KeyStore.create(state, MANAGER, pb.ManagerLock(unlock_key=unlock_key, cluster_version=version))
+    keystore.save(MANAGER)
     state.raft.mkdir()
-    return vault
+    return keystore
 
 
 def needs_unlock_key(state: StateDir) -> bool:
@@ -80,10 +80,10 @@ def the_key_of(identity: Identity) -> bytes:
 def test_without_autolock_the_keys_open_by_themselves(state: StateDir) -> None:
     a_manager(state)
 
-    vault, identity = Vault.open(state, "one")
+    keystore, identity = KeyStore.open(state, "one")
 
     assert identity == MANAGER
-    assert not vault.keys.locks
+    assert not keystore.keys.locks
     assert not needs_unlock_key(state)
 
 
@@ -98,17 +98,17 @@ def test_locked_keys_open_with_the_unlock_key_and_with_no_other(state: StateDir)
 
     assert needs_unlock_key(state)
     with pytest.raises(Locked, match="Please use"):
-        Vault.open(state, "one")
+        KeyStore.open(state, "one")
     with pytest.raises(InvalidUnlockKey):
-        Vault.open(state, "one", SECOND)
-    vault, identity = Vault.open(state, "one", FIRST)
+        KeyStore.open(state, "one", SECOND)
+    keystore, identity = KeyStore.open(state, "one", FIRST)
     assert identity == MANAGER
-    assert vault.keys.locks
+    assert keystore.keys.locks
 
 
 def test_nothing_on_disk_tells_the_keys_of_a_locked_manager(state: StateDir) -> None:
-    vault = a_manager(state, FIRST)
-    secret = vault.keys.ring.current.key
+    keystore = a_manager(state, FIRST)
+    secret = keystore.keys.ring.current.key
 
     content = everything_in(state.path)
 
@@ -141,7 +141,7 @@ def test_damage_is_told_from_a_wrong_key(state: StateDir, unlock_key: bytes) -> 
         damaged[position] ^= 0x04
         state.keys.write_bytes(damaged)
         with pytest.raises(FailedPrecondition, match="is damaged"):
-            Vault.open(state, "one", unlock_key)
+            KeyStore.open(state, "one", unlock_key)
 
 
 def test_missing_keys_are_said(state: StateDir) -> None:
@@ -149,23 +149,23 @@ def test_missing_keys_are_said(state: StateDir) -> None:
     state.keys.unlink()
 
     with pytest.raises(FailedPrecondition, match="is missing"):
-        Vault.open(state, "one")
+        KeyStore.open(state, "one")
 
 
 def test_no_error_and_no_repr_shows_a_key(state: StateDir) -> None:
-    vault = a_manager(state, FIRST)
-    shown = [repr(vault), repr(vault.keys), repr(vault.keys.ring), repr(vault.keys.ring.current)]
+    keystore = a_manager(state, FIRST)
+    shown = [repr(keystore), repr(keystore.keys), repr(keystore.keys.ring), repr(keystore.keys.ring.current)]
     for unlock_key in (b"", SECOND):
         with pytest.raises(FailedPrecondition) as caught:
             try:
-                Vault.open(state, "one", unlock_key)
+                KeyStore.open(state, "one", unlock_key)
             except InvalidUnlockKey as error:
                 raise FailedPrecondition(repr(error)) from None
         shown.append(repr(caught.value))
 
     text = " ".join(shown)
 
-    for key in (FIRST, SECOND, vault.keys.ring.current.key):
+    for key in (FIRST, SECOND, keystore.keys.ring.current.key):
         assert key.hex() not in text
         assert repr(key) not in text
         assert unlockkey.to_text(key) not in text
@@ -175,16 +175,16 @@ def test_no_error_and_no_repr_shows_a_key(state: StateDir) -> None:
 
 
 def test_another_unlock_key_brings_another_key_of_the_files(state: StateDir) -> None:
-    vault = a_manager(state, FIRST)
-    before = vault.keys.ring.current
+    keystore = a_manager(state, FIRST)
+    before = keystore.keys.ring.current
 
-    vault.keys.follow(SECOND, 7)
+    keystore.keys.follow(SECOND, 7)
 
-    assert vault.keys.ring.current != before
-    assert vault.keys.ring.older == (before,)
+    assert keystore.keys.ring.current != before
+    assert keystore.keys.ring.older == (before,)
     with pytest.raises(InvalidUnlockKey):
-        Vault.open(state, "one", FIRST)
-    reopened, _ = Vault.open(state, "one", SECOND)
+        KeyStore.open(state, "one", FIRST)
+    reopened, _ = KeyStore.open(state, "one", SECOND)
     assert reopened.keys.ring.older == (before,)
 
 
@@ -201,64 +201,64 @@ def test_a_cluster_of_before_has_no_say(state: StateDir) -> None:
 def test_what_was_followed_is_remembered(state: StateDir) -> None:
     a_manager(state, FIRST).keys.follow(SECOND, 7)
 
-    reopened, _ = Vault.open(state, "one", SECOND)
+    reopened, _ = KeyStore.open(state, "one", SECOND)
 
     assert reopened.keys.is_followed(FIRST, 7)
     assert not reopened.keys.is_followed(FIRST, 8)
 
 
 def test_a_full_disk_leaves_the_keys_as_they_were(state: StateDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    vault = a_manager(state, FIRST)
-    current = vault.keys.ring.current
+    keystore = a_manager(state, FIRST)
+    current = keystore.keys.ring.current
 
     def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match="No space"):
-        vault.keys.follow(SECOND, 7)
+        keystore.keys.follow(SECOND, 7)
     monkeypatch.undo()
 
-    assert vault.keys.ring.current == current
-    assert not vault.keys.is_followed(SECOND, 7)
-    Vault.open(state, "one", FIRST)
+    assert keystore.keys.ring.current == current
+    assert not keystore.keys.is_followed(SECOND, 7)
+    KeyStore.open(state, "one", FIRST)
 
 
 # ---- becoming a manager, and a worker
 
 
 def test_a_promoted_worker_locks_itself_as_the_others_do(state: StateDir) -> None:
-    vault = Vault.create(state, WORKER)
-    vault.save(WORKER)
-    assert Vault.open(state, "one")[1] == WORKER
+    keystore = KeyStore.create(state, WORKER)
+    keystore.save(WORKER)
+    assert KeyStore.open(state, "one")[1] == WORKER
 
-    vault.save(MANAGER, pb.ManagerLock(unlock_key=FIRST, cluster_version=9))
+    keystore.save(MANAGER, pb.ManagerLock(unlock_key=FIRST, cluster_version=9))
 
     assert needs_unlock_key(state)
-    assert Vault.open(state, "one", FIRST)[1] == MANAGER
+    assert KeyStore.open(state, "one", FIRST)[1] == MANAGER
 
 
 @pytest.mark.parametrize("certificate_first", [True, False])
 def test_a_demoted_manager_has_no_keys(state: StateDir, certificate_first: bool) -> None:
-    vault = a_manager(state, FIRST)
+    keystore = a_manager(state, FIRST)
 
     steps: list[Callable[[], None]] = [
-        lambda: vault.save(WORKER),
-        lambda: vault.end_manager(keep_aside=False),
+        lambda: keystore.save(WORKER),
+        lambda: keystore.end_manager(keep_aside=False),
     ]
     for step in steps if certificate_first else reversed(steps):
         step()
 
     assert not state.keys.exists()
-    assert Vault.open(state, "one")[1] == WORKER
+    assert KeyStore.open(state, "one")[1] == WORKER
 
 
 def test_a_group_that_is_kept_aside_keeps_its_keys(state: StateDir) -> None:
-    vault = a_manager(state, FIRST)
-    key = vault.keys.ring.current
+    keystore = a_manager(state, FIRST)
+    key = keystore.keys.ring.current
 
-    vault.end_manager(keep_aside=True)
-    vault.save(WORKER)
+    keystore.end_manager(keep_aside=True)
+    keystore.save(WORKER)
 
     kept = ManagerKeys.load(state.path / "raft.before" / "keys", "one", unlock_key=FIRST)
     assert kept.ring.current == key
@@ -304,26 +304,26 @@ def sealed_file(state: StateDir) -> Path:
     return state.raft / "sealed"
 
 
-def reseal(state: StateDir, vault: Vault) -> None:
+def reseal(state: StateDir, keystore: KeyStore) -> None:
     """What raft does with its files, and the vault with its own, after the keys have changed."""
     path = sealed_file(state)
-    content = vault.keys.ring.open(path.read_bytes(), b"")
+    content = keystore.keys.ring.open(path.read_bytes(), b"")
     aside = path.with_suffix(".tmp")
-    aside.write_bytes(vault.keys.ring.seal(content, b""))
+    aside.write_bytes(keystore.keys.ring.seal(content, b""))
     aside.replace(path)
-    vault.reseal_identity()
-    vault.keys.forget_older()
+    keystore.reseal_identity()
+    keystore.keys.forget_older()
 
 
-def opened_with(state: StateDir, *unlock_keys: bytes) -> Vault:
+def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
     """The vault, by the one of the unlock keys that opens it."""
     for unlock_key in unlock_keys:
         try:
-            vault, identity = Vault.open(state, "one", unlock_key)
+            keystore, identity = KeyStore.open(state, "one", unlock_key)
         except (Locked, InvalidUnlockKey):
             continue
         assert identity == MANAGER
-        return vault
+        return keystore
     raise AssertionError("none of the keys opens the vault")
 
 
@@ -339,23 +339,23 @@ def test_a_crash_at_any_moment_of_a_change_leaves_what_the_old_or_the_new_key_op
 ) -> None:
     path = tmp_path_factory.mktemp("crash")
     with a_state(path) as state:
-        vault = a_manager(state, before)
-        sealed_file(state).write_bytes(vault.keys.ring.seal(b"journal", b""))
+        keystore = a_manager(state, before)
+        sealed_file(state).write_bytes(keystore.keys.ring.seal(b"journal", b""))
 
         # Twice: the second time from what the first crash left.
         for moment in (crash, again):
             with crashing_at(moment):
                 try:
-                    vault.keys.follow(after, 7)
-                    reseal(state, vault)
+                    keystore.keys.follow(after, 7)
+                    reseal(state, keystore)
                 except Crash:
                     pass
-            vault = opened_with(state, before, after)
-            assert vault.keys.ring.open(sealed_file(state).read_bytes(), b"") == b"journal"
+            keystore = opened_with(state, before, after)
+            assert keystore.keys.ring.open(sealed_file(state).read_bytes(), b"") == b"journal"
 
-        vault.keys.follow(after, 9)
-        reseal(state, vault)
-        assert vault.keys.ring.older == ()
+        keystore.keys.follow(after, 9)
+        reseal(state, keystore)
+        assert keystore.keys.ring.older == ()
         assert opened_with(state, after).keys.ring.older == ()
     shutil.rmtree(path)
 
@@ -365,18 +365,18 @@ def test_a_crash_at_any_moment_of_a_promotion_leaves_a_worker_or_a_manager(tmp_p
     crashed = 0
     for moment in range(60):
         with a_state(tmp_path / str(moment)) as state:
-            vault = Vault.create(state, WORKER)
-            vault.save(WORKER)
+            keystore = KeyStore.create(state, WORKER)
+            keystore.save(WORKER)
             with crashing_at(moment):
                 try:
-                    vault.save(MANAGER, lock)
+                    keystore.save(MANAGER, lock)
                 except Crash:
                     crashed += 1
 
             if needs_unlock_key(state):
-                assert Vault.open(state, "one", FIRST)[1] == MANAGER
+                assert KeyStore.open(state, "one", FIRST)[1] == MANAGER
             else:
-                assert Vault.open(state, "one")[1] == WORKER
+                assert KeyStore.open(state, "one")[1] == WORKER
                 assert not state.keys.exists()
     assert 5 < crashed < 60
 
@@ -385,18 +385,18 @@ def test_a_crash_at_any_moment_of_a_demotion_leaves_a_worker_or_a_manager(tmp_pa
     crashed = 0
     for moment in range(60):
         with a_state(tmp_path / str(moment)) as state:
-            vault = a_manager(state, FIRST)
+            keystore = a_manager(state, FIRST)
             with crashing_at(moment):
                 try:
-                    vault.end_manager(keep_aside=True)
-                    vault.save(WORKER)
+                    keystore.end_manager(keep_aside=True)
+                    keystore.save(WORKER)
                 except Crash:
                     crashed += 1
 
             if needs_unlock_key(state):
-                assert Vault.open(state, "one", FIRST)[1] == MANAGER
+                assert KeyStore.open(state, "one", FIRST)[1] == MANAGER
             else:
-                assert Vault.open(state, "one")[1] == WORKER
+                assert KeyStore.open(state, "one")[1] == WORKER
                 assert not state.keys.exists()
     assert 5 < crashed < 60
 

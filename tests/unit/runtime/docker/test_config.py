@@ -8,7 +8,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.config import container_config, endpoint_addresses, port_status
-from swarmlet.runtime.docker.info import Confinement, confinement_of, told_by_engine
+from swarmlet.runtime.docker.info import Confinement, confinement_of, reported_by_engine
 from swarmlet.runtime.task_files import TaskFile
 from tests.unit.runtime.builders import RESOURCES, make_task
 
@@ -182,12 +182,12 @@ def test_a_container_knows_its_task_unless_the_user_says_otherwise() -> None:
 
 
 def test_the_engine_says_which_generic_resources_it_has() -> None:
-    told: list[dict[str, Any]] = [
+    reported: list[dict[str, Any]] = [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "UUID1"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
     ]
 
-    named, discrete = told_by_engine(told)
+    named, discrete = reported_by_engine(reported)
 
     assert (named.named.kind, named.named.value) == ("gpu", "UUID1")
     assert (discrete.discrete.kind, discrete.discrete.value) == ("ssd", 3)
@@ -258,6 +258,6 @@ def test_swap_is_counted_with_the_memory_as_engines_do() -> None:
     limited.limits.memory_bytes = 100
     assert "MemorySwap" not in host_config_of(task)
 
-    for asked, counted in ((0, 100), (20, 120), (-1, -1)):
-        limited.swap_bytes = asked
+    for requested, counted in ((0, 100), (20, 120), (-1, -1)):
+        limited.swap_bytes = requested
         assert host_config_of(task)["MemorySwap"] == counted

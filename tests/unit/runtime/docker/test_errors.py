@@ -51,9 +51,9 @@ def test_a_reason_begins_with_its_cause(told: str, cause: str) -> None:
 
 
 def test_a_reason_says_its_cause_once_and_keeps_the_rest() -> None:
-    told = f'starting container failed: {SHIM}exec: "x": executable file not found in $PATH: unknown'
+    reported = f'starting container failed: {SHIM}exec: "x": executable file not found in $PATH: unknown'
 
-    assert cause_first(told) == (
+    assert cause_first(reported) == (
         f'"x": executable file not found in $PATH (starting container failed: {SHIM}exec)'
     )
     assert cause_first("Error response from daemon: no space left") == (

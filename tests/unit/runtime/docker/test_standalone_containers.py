@@ -13,7 +13,7 @@ from swarmlet.api import networks, pb
 from swarmlet.runtime.docker import standalone_containers as module
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.networks import NETWORK_LABEL, EngineNetworks
-from swarmlet.runtime.docker.standalone_containers import GuestNetworks
+from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 from tests.builders import a_service, a_task
 
 SHARE = "10.0.1.224/28"
@@ -61,14 +61,14 @@ class FakeEngine:
     def networks(self, names: Sequence[str] = (), filters: Any = None) -> list[dict[str, Any]]:
         label = (filters or {}).get("label", ())
 
-        def has(labels: dict[str, str], wanted: str) -> bool:
-            key, equals, value = wanted.partition("=")
+        def has(labels: dict[str, str], desired: str) -> bool:
+            key, equals, value = desired.partition("=")
             return key in labels and (not equals or labels[key] == value)
 
         return [
             each
             for each in self.made.values()
-            if (not names or each["Name"] in names) and all(has(each["Labels"], wanted) for wanted in label)
+            if (not names or each["Name"] in names) and all(has(each["Labels"], desired) for desired in label)
         ]
 
     def range_of(self, name: str) -> str:
@@ -79,7 +79,7 @@ class FakeEngine:
 class Node:
     engine: FakeEngine
     made: EngineNetworks
-    guests: GuestNetworks
+    guests: StandaloneNetworks
 
     def offer(self, *known: pb.Network) -> None:
         self.guests.offer({network.id: network for network in known})
@@ -93,12 +93,12 @@ class Node:
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.02)
-    monkeypatch.setattr(module, "LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(module, "ASK_SECONDS", 0.05)
+    monkeypatch.setattr(module, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(module, "REQUEST_INTERVAL_SECONDS", 0.05)
     engine = FakeEngine()
     made = EngineNetworks(engine, "here")  # type: ignore[arg-type]
     made.why_no_overlays = ""
-    found = Node(engine, made, GuestNetworks(engine, made))  # type: ignore[arg-type]
+    found = Node(engine, made, StandaloneNetworks(engine, made))  # type: ignore[arg-type]
     yield found
     await found.guests.close()
 
@@ -198,23 +198,23 @@ async def test_a_removed_network_stays_until_its_last_container_has_gone(node: N
 async def test_guests_are_called_as_the_engine_calls_them(node: Node) -> None:
     node.offer(an_attachable())
     await node.until(lambda: "front" in node.engine.made)
-    guest = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")
+    standalone = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")
     places = node.engine.made["front"]["Containers"]
 
     places["ep-e1"] = {"EndpointID": "e1", "Name": "probe"}
-    (starting,) = await node.guests.named([guest])
+    (starting,) = await node.guests.named([standalone])
     assert (starting.name, starting.container_id) == ("probe", "")
 
     del places["ep-e1"]
     places["c1"] = {"EndpointID": "e1", "Name": "probe"}
     place = {"EndpointID": "e1", "Aliases": ["asker", "c1"]}
     node.engine.containers["c1"] = {"Name": "/probe", "NetworkSettings": {"Networks": {"front": place}}}
-    (running,) = await node.guests.named([guest])
+    (running,) = await node.guests.named([standalone])
     assert (running.name, running.container_id, list(running.aliases)) == ("probe", "c1", ["asker", "c1"])
-    assert running.address == guest.address
+    assert running.address == standalone.address
 
     node.engine.silent = True
-    assert await node.guests.named([guest]) == [running]
+    assert await node.guests.named([standalone]) == [running]
 
 
 @pytest.mark.parametrize("driver", [networks.OVERLAY, "macvlan"])

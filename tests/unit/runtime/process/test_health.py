@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
-from swarmlet.runtime.container_state import Life
+from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.process.health import HealthCheck, keep_checking
 
 FAST = HealthCheck(command=("probe",), interval_seconds=0.001, retries=3)
@@ -53,7 +53,7 @@ def test_malformed_check_is_refused(test: list[str]) -> None:
 
 async def test_first_success_makes_healthy() -> None:
     timeouts, probe = answers(False, True)
-    life = Life(health="starting")
+    life = ContainerState(health="starting")
     running = asyncio.create_task(keep_checking(FAST, probe, life))
 
     await life.health_known.wait()
@@ -66,7 +66,7 @@ async def test_first_success_makes_healthy() -> None:
 
 async def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
     timeouts, probe = answers(True, False, False, True, False, False, False)
-    life = Life(health="starting")
+    life = ContainerState(health="starting")
 
     await keep_checking(FAST, probe, life)
 
@@ -80,7 +80,7 @@ async def test_failures_in_the_start_period_do_not_count() -> None:
         ("probe",), interval_seconds=0.001, start_interval_seconds=0.001, start_period_seconds=60, retries=1
     )
     _, probe = answers(False, False, False, True, False)
-    life = Life(health="starting")
+    life = ContainerState(health="starting")
     running = asyncio.create_task(keep_checking(check, probe, life))
 
     await life.health_known.wait()

@@ -400,9 +400,9 @@ def test_prune_keeps_what_its_filters_leave_out(
 ) -> None:
     networked.networks = networked.networks[1:]
 
-    said = networked.run("network", "prune", "--force", "--filter", condition).stdout
+    output = networked.run("network", "prune", "--force", "--filter", condition).stdout
 
-    assert said == (lines("Deleted Networks:", *removed, "") if removed else "")
+    assert output == (lines("Deleted Networks:", *removed, "") if removed else "")
 
 
 def test_prune_refuses_filters_that_it_does_not_know(networked: FakeDaemon) -> None:
@@ -413,9 +413,9 @@ def test_prune_refuses_filters_that_it_does_not_know(networked: FakeDaemon) -> N
 
 
 def test_ls_shows_single_labels(networked: FakeDaemon) -> None:
-    asked = ("network", "ls", "--format", 'table {{.Name}}\t{{.Label "tier"}}')
+    requested = ("network", "ls", "--format", 'table {{.Name}}\t{{.Label "tier"}}')
 
-    assert networked.run(*asked).stdout == lines(
+    assert networked.run(*requested).stdout == lines(
         "NAME      tier", "back      ", "front     one", "host      "
     )
     assert '"Label"' not in networked.run("network", "ls", "--format", "json").stdout

@@ -63,16 +63,16 @@ def test_a_schedule_is_given_changed_and_taken_away(daemon: FakeDaemon) -> None:
     assert given.global_job.schedule == pb.Schedule(cron="0 3 * * *", time_zone="Asia/Tokyo")
 
     rules = ("--cron-concurrency", "replace", "--cron-missed", "run", "--cron-timezone", "Asia/Tokyo")
-    wanted = pb.Schedule(
+    desired = pb.Schedule(
         cron="0 3 * * *",
         time_zone="Asia/Tokyo",
         concurrency=pb.SCHEDULE_CONCURRENCY_REPLACE,
         missed=pb.SCHEDULE_MISSED_RUN,
     )
     created = mode_sent(daemon, "--mode", "replicated-job", "--cron", "0 3 * * *", *rules)
-    assert created.replicated_job.schedule == wanted
+    assert created.replicated_job.schedule == desired
     changed = mode_after(daemon, a_job(cron="0 3 * * *"), *rules)
-    assert changed.replicated_job.schedule == wanted
+    assert changed.replicated_job.schedule == desired
     assert not mode_after(daemon, a_job(cron="0 3 * * *"), "--cron", "").replicated_job.HasField("schedule")
 
 

@@ -61,7 +61,7 @@ def test_a_port_that_is_not_published_cannot_be_removed(daemon: FakeDaemon, name
 
     result = daemon.run("service", "update", "-d", "--publish-rm", named, "web")
 
-    told = "the service publishes *:8080->80/tcp, *:8053->53/udp, *:8090->80/tcp (host)"
-    assert f"port {named} is not published; {told}" in result.stderr
+    reported = "the service publishes *:8080->80/tcp, *:8053->53/udp, *:8090->80/tcp (host)"
+    assert f"port {named} is not published; {reported}" in result.stderr
     assert result.exit_code == 1
     assert not daemon.asked(pb.UpdateServiceRequest)

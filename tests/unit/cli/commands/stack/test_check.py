@@ -49,9 +49,9 @@ OWN = "networks: {n: }\n"
 def test_a_stack_is_refused_whole(cluster: Cluster, text: str, message: str) -> None:
     cluster.run("service", "create", "--detach", "--name", "other", "--publish", "8080:80", "a")
 
-    said = deploy(cluster, GOOD + text + OWN.replace("}", ", o: {external: true}}"), fails=True)
+    output = deploy(cluster, GOOD + text + OWN.replace("}", ", o: {external: true}}"), fails=True)
 
-    assert message in said
+    assert message in output
     assert [service.spec.name for service in cluster.view.services] == ["other"]
     assert not [network for network in cluster.view.networks if network.spec.name.startswith("shop")]
 
@@ -84,9 +84,9 @@ def test_a_service_that_changes_its_mode_is_told_before_others_are_updated(clust
     deploy(cluster, text % ("a", "replicated"))
     before = cluster.versions()
 
-    said = deploy(cluster, text % ("b", "global"), fails=True)
+    output = deploy(cluster, text % ("b", "global"), fails=True)
 
-    assert "service shop_web is replicated and cannot become global" in said
+    assert "service shop_web is replicated and cannot become global" in output
     assert cluster.versions() == before
 
 

@@ -57,9 +57,9 @@ def deploy(cluster: Cluster, text: str = SHOP, *flags: str, fails: bool = False)
 
 
 def test_deploy_creates_what_is_missing_and_waits_for_dependencies(cluster: Cluster) -> None:
-    said = deploy(cluster)
+    output = deploy(cluster)
 
-    assert said == lines(
+    assert output == lines(
         "Creating network shop_front",
         "Creating secret shop_key",
         "Creating config shop_conf",
@@ -88,10 +88,10 @@ def test_an_unchanged_deploy_changes_nothing_and_waits_for_nothing(
     # Nor is the leader asked to, service by service.
     monkeypatch.delattr(Deployment, "_update")
 
-    said = deploy(cluster)
+    output = deploy(cluster)
 
     assert cluster.versions() == before
-    assert said == lines(
+    assert output == lines(
         f"Updating service shop_db (id: {cluster.service('shop_db').id})",
         f"Updating service shop_web (id: {cluster.service('shop_web').id})",
     )
@@ -112,10 +112,10 @@ def test_a_template_driver_that_is_gone_from_the_file_is_taken_away(cluster: Clu
 def test_a_quiet_deploy_waits_without_a_word_about_it(cluster: Cluster) -> None:
     cluster.failing.add("shop_db")
 
-    said = deploy(cluster, SHOP, "--quiet", fails=True)
+    output = deploy(cluster, SHOP, "--quiet", fails=True)
 
-    assert "Creating service shop_db" in said
-    assert "shop_db: " not in said
+    assert "Creating service shop_db" in output
+    assert "shop_db: " not in output
 
 
 def test_nodes_get_the_users_credentials_for_the_registry_where_asked(
@@ -147,19 +147,19 @@ def test_only_what_has_changed_is_waited_for(cluster: Cluster) -> None:
     deploy(cluster)
     db = cluster.service("shop_db").version.index
 
-    said = deploy(cluster, SHOP.replace("web:1", "web:2"))
+    output = deploy(cluster, SHOP.replace("web:1", "web:2"))
 
     assert cluster.service("shop_web").spec.task_template.container_spec.image == "web:2"
     assert cluster.service("shop_db").version.index == db
-    assert [line for line in said.splitlines() if "converged" in line] == ["shop_web: converged"]
+    assert [line for line in output.splitlines() if "converged" in line] == ["shop_web: converged"]
 
 
 def test_a_service_is_not_deployed_when_its_dependency_fails(cluster: Cluster) -> None:
     cluster.failing.add("shop_db")
 
-    said = deploy(cluster, fails=True)
+    output = deploy(cluster, fails=True)
 
-    assert said.endswith(
+    assert output.endswith(
         lines(
             "shop_db.1: failed and is not restarted: no such file",
             "service shop_web was not deployed, because it depends on shop_db",
@@ -200,10 +200,10 @@ def test_a_service_that_hangs_hides_none_of_the_others(cluster: Cluster) -> None
     cluster.stuck.update(("shop_a", "shop_d"))
     cluster.failing.add("shop_b")
 
-    said = deploy(cluster, f"services:\n{services}", "--wait-timeout", "2s", fails=True)
+    output = deploy(cluster, f"services:\n{services}", "--wait-timeout", "2s", fails=True)
     again = deploy(cluster, f"services:\n{services}", "--wait-timeout", "1", fails=True)
 
-    progress, _, errors = said.partition("shop_d: not converged\n")
+    progress, _, errors = output.partition("shop_d: not converged\n")
     assert "shop_a: no suitable node\n" in progress
     assert "shop_c: converged\n" in progress
     # What they have in common is told once.
@@ -224,11 +224,11 @@ def test_changed_data_is_a_new_version_that_the_services_are_updated_to(
     monkeypatch.setenv("OTHER", "changed")
     deploy(cluster)
 
-    said = deploy(cluster, SHOP.replace("content: one", "content: two").replace("KEY}", "OTHER}"))
+    output = deploy(cluster, SHOP.replace("content: one", "content: two").replace("KEY}", "OTHER}"))
 
-    assert "Updating secret shop_key" in said
-    assert "Updating config shop_conf" in said
-    assert "changed" not in said
+    assert "Updating secret shop_key" in output
+    assert "Updating config shop_conf" in output
+    assert "changed" not in output
     config = next(c for c in cluster.view.configs if c.spec.name == "shop_conf" and not c.replaced_by)
     secret = next(s for s in cluster.view.secrets if s.spec.name == "shop_key" and not s.replaced_by)
     assert (config.spec.data, secret.spec.data) == (b"two", b"changed")
@@ -317,11 +317,11 @@ def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Clust
 
     with answering(lambda _path, _request: (200, {}, manifest)) as registry:
         stack = f"services: {{web: {{image: '{registry}/web:1'}}}}"
-        said = deploy(cluster, stack)
+        output = deploy(cluster, stack)
     pinned = cluster.service("shop_web")
     later = deploy(cluster, stack)
 
-    assert "could not be accessed" not in said
+    assert "could not be accessed" not in output
     task = pinned.spec.task_template
     assert task.container_spec.image == f"{registry}/web:1@sha256:{hashlib.sha256(manifest).hexdigest()}"
     assert list(task.placement.platforms) == [pb.Platform(os="linux", architecture="amd64")]
@@ -337,10 +337,10 @@ def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(c
     deploy(cluster, stack, "--detach")
     cluster.run("service", "update", "--detach", "--image", f"{registry}/web:2", "shop_web")
 
-    said = deploy(cluster, stack, "--detach")
+    output = deploy(cluster, stack, "--detach")
 
     assert cluster.service("shop_web").spec.task_template.container_spec.image == f"{registry}/web:1"
-    assert "keeps its image" not in said
+    assert "keeps its image" not in output
 
 
 def test_services_that_keep_their_images_for_the_same_reason_are_told_together(cluster: Cluster) -> None:
@@ -486,9 +486,9 @@ def test_a_quiet_deploy_waits_for_former_tasks_without_a_word(
     cluster.run("stack", "rm", "--detach", "shop")
     monkeypatch.setattr(stack_remove, "display_for", lambda quiet: displays[quiet])
 
-    said = deploy(cluster, stack, "--detach", "--quiet")
+    output = deploy(cluster, stack, "--detach", "--quiet")
 
-    assert said == "Creating service shop_db\n"
+    assert output == "Creating service shop_db\n"
 
 
 def test_networks_outlive_a_detached_removal(cluster: Cluster) -> None:
@@ -539,9 +539,9 @@ def test_a_node_that_goes_down_during_a_removal_is_told_above_the_countdown(
     cluster.ends_slowly = True
     monkeypatch.setattr(stack_remove, "display_for", lambda quiet: Screen(sys.stdout))
 
-    said = cluster.run("stack", "rm", "shop").output
+    output = cluster.run("stack", "rm", "shop").output
 
-    assert "Not waiting for shop_a.1: the node is down\nWaiting for 1 task to end\n" in said
+    assert "Not waiting for shop_a.1: the node is down\nWaiting for 1 task to end\n" in output
 
 
 def test_what_is_not_there_is_said_as_docker_does(cluster: Cluster) -> None:

@@ -84,9 +84,11 @@ def test_a_change_that_a_network_does_not_get_is_told(cluster: Cluster) -> None:
     again = deploy(cluster, text % "{driver_opts: {a: b}, ipam: {config: [{subnet: 10.9.0.0/16}]}}")
     changed = deploy(cluster, text % "{driver_opts: {a: c}, ipam: {config: [{subnet: 10.8.0.0/16}]}}")
 
-    told = "shop_default keeps its settings, although the file changes some (driver or driver_opts, ipam): "
-    assert told not in first + again
-    assert told in changed
+    reported = (
+        "shop_default keeps its settings, although the file changes some (driver or driver_opts, ipam): "
+    )
+    assert reported not in first + again
+    assert reported in changed
 
 
 def test_what_config_writes_can_be_deployed(cluster: Cluster) -> None:

@@ -30,9 +30,9 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def test_networks_configs_and_services_are_made_again(cluster: Cluster) -> None:
-    said = cluster.run("swarm", "import", str(FILE)).output
+    output = cluster.run("swarm", "import", str(FILE)).output
 
-    assert said == "Created network back\nCreated config motd\nCreated service shop\n"
+    assert output == "Created network back\nCreated config motd\nCreated service shop\n"
     (service,) = cluster.view.services
     spec = service.spec.task_template
     network = cluster.view.networks.by_name("back")
@@ -73,9 +73,9 @@ def test_a_service_on_the_hosts_network_stays_there(cluster: Cluster) -> None:
         }
     }
 
-    said = cluster.run("swarm", "import", "-", input=json.dumps([hosts]) + json.dumps([exporter])).output
+    output = cluster.run("swarm", "import", "-", input=json.dumps([hosts]) + json.dumps([exporter])).output
 
-    assert said == "Created service exporter\n"
+    assert output == "Created service exporter\n"
     service, network = cluster.view.services.by_name("exporter"), cluster.view.networks.by_name("host")
     assert [each.target for each in service.spec.task_template.networks] == [network.id]
 
@@ -83,9 +83,9 @@ def test_a_service_on_the_hosts_network_stays_there(cluster: Cluster) -> None:
 def test_a_second_import_changes_nothing(cluster: Cluster) -> None:
     cluster.run("swarm", "import", str(FILE))
 
-    said = cluster.run("swarm", "import", "-", input=FILE.read_text()).output
+    output = cluster.run("swarm", "import", "-", input=FILE.read_text()).output
 
-    assert said == "Network back already exists\nConfig motd already exists\nService shop already exists\n"
+    assert output == "Network back already exists\nConfig motd already exists\nService shop already exists\n"
 
 
 def test_missing_secrets_are_named_before_anything_is_made(tmp_path: Path) -> None:

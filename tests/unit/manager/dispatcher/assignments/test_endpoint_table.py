@@ -8,8 +8,7 @@ import pytest
 
 from swarmlet.agent.worker import changed_entry
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.assignments import broadcast_log as sharednews
-from swarmlet.manager.dispatcher.assignments import endpoint_table as endpointtable
+from swarmlet.manager.dispatcher.assignments import broadcast_log, endpoint_table
 from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpointTable
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoints_of
 from swarmlet.store.store import Store, Transaction
@@ -38,27 +37,29 @@ class Reader:
         self._revision = 0
 
     def read(self, table: ClusterEndpointTable) -> None:
-        news = (
-            table.news_for_all(self._revision, takes_changes=self._takes_changes) if self._revision else None
+        delta = (
+            table.deltas_for_all(self._revision, takes_changes=self._takes_changes)
+            if self._revision
+            else None
         )
-        if news is None:
+        if delta is None:
             self.known.clear()
-            news = table.everything_for_all()
+            delta = table.everything_for_all()
         self._revision = table.revision
-        told = pb.ManagerMessage.FromString(news).assignments
-        assert self._takes_changes or not told.changed_services
-        self.digest = told.services_digest or self.digest
-        for service_id in told.removed_service_ids:
+        sent = pb.ManagerMessage.FromString(delta).assignments
+        assert self._takes_changes or not sent.changed_services
+        self.digest = sent.services_digest or self.digest
+        for service_id in sent.removed_service_ids:
             self.known.pop(service_id, None)
-        self.known.update({entry.service_id: entry for entry in told.services})
-        for change in told.changed_services:
+        self.known.update({entry.service_id: entry for entry in sent.services})
+        for change in sent.changed_services:
             self.known[change.service_id] = changed_entry(self.known[change.service_id], change)
 
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_news_come_to_the_same_as_the_whole_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpointtable, "CHANGES_MAX", 4)
-    monkeypatch.setattr(sharednews, "CHANGES_MAX", 12)
+    monkeypatch.setattr(endpoint_table, "CHANGES_MAX", 4)
+    monkeypatch.setattr(broadcast_log, "CHANGES_MAX", 12)
     rng = random.Random(seed)
     front = an_overlay()
     services = [a_published_service(8080), a_service_on(front, name="db")]
@@ -85,8 +86,8 @@ async def test_news_come_to_the_same_as_the_whole_table(seed: int, monkeypatch: 
         assert kept is not None
         assert set(pb.ManagerMessage.FromString(kept).assignments.kept_service_ids) == for_all.keys()
     for service_id, entry in found.items():
-        told = table.news_of(service_id, 0) if entry is not None else b""
-        assert list(pb.ManagerMessage.FromString(told).assignments.services) == ([entry] if entry else [])
+        sent = table.deltas_of(service_id, 0) if entry is not None else b""
+        assert list(pb.ManagerMessage.FromString(sent).assignments.services) == ([entry] if entry else [])
 
 
 async def _change_something(store: Store, rng: random.Random, service: pb.Service) -> str | None:
@@ -157,10 +158,10 @@ async def test_nothing_is_made_for_an_agent_that_has_gone() -> None:
         agent = await FakeAgent(dispatcher, node.id).connect()
         (session,) = dispatcher.sessions
         session.close()
-        told = len(agent.versions)
+        sent = len(agent.versions)
         session.everything_changed()
         session.speak()
 
         await agent.until(lambda: agent.error is not None)
-        assert len(agent.versions) == told
+        assert len(agent.versions) == sent
         await agent.close()

@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoints_of
-from swarmlet.manager.dispatcher.assignments.networks import Surroundings
+from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import T
 from tests.builders import a_node, a_service, make_store
@@ -345,7 +345,7 @@ async def test_a_session_that_fails_as_its_node_leaves_a_network_is_forgotten_th
         await agent.until(lambda: task.id in agent.tasks)
         assert list(dispatcher.sessions.near([front.id]))
 
-        monkeypatch.setattr(Surroundings, "_tell_services", fail)
+        monkeypatch.setattr(NetworkAssignments, "_send_services", fail)
         await store.update(lambda transaction: transaction.delete(pb.Task, task.id))
         await agent.until(lambda: agent.error is not None)
 

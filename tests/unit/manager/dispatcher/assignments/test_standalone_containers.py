@@ -33,11 +33,11 @@ async def a_session(dispatcher: object, node: pb.Node) -> FakeAgent:
     return await FakeAgent(dispatcher, node.id).connect(runtime="docker")  # type: ignore[arg-type]
 
 
-def say_guests(agent: FakeAgent, network: pb.Network, *guests: pb.Guest) -> None:
+def say_guests(agent: FakeAgent, network: pb.Network, *standalone_containers: pb.Guest) -> None:
     description = pb.NodeDescription(hostname="h", engine=pb.EngineDescription(runtime="docker"))
-    for guest in guests:
-        description.guests.add().CopyFrom(guest)
-        description.guests[-1].network_id = guest.network_id or network.id
+    for standalone in standalone_containers:
+        description.guests.add().CopyFrom(standalone)
+        description.guests[-1].network_id = standalone.network_id or network.id
     agent.say(pb.AgentMessage(description=description))
 
 
@@ -101,7 +101,7 @@ async def test_a_guest_has_the_ipv6_address_that_goes_with_its_nodes_share_and_n
     async with leading(store) as dispatcher:
         own, other = await a_session(dispatcher, one), await a_session(dispatcher, two)
 
-        def told() -> list[list[str]]:
+        def sent() -> list[list[str]]:
             entries = (s for s in other.services.values() if s.service_id != web.id)
             return [list(n.addresses) for s in entries for e in s.endpoints for n in e.networks]
 
@@ -109,10 +109,10 @@ async def test_a_guest_has_the_ipv6_address_that_goes_with_its_nodes_share_and_n
             ("fd00:1::ffff:ffff:a00:1e1/64", ["10.0.1.225/24", "fd00:1::ffff:ffff:a00:1e1/64"]),
             ("fd00:1::5/64", ["10.0.1.225/24"]),
         ):
-            guest = pb.Guest(address6=claimed)
-            guest.MergeFrom(GUEST)
-            say_guests(own, front, guest)
-            await other.until(lambda addresses=addresses: told() == [addresses])  # type: ignore[misc]
+            standalone = pb.Guest(address6=claimed)
+            standalone.MergeFrom(GUEST)
+            say_guests(own, front, standalone)
+            await other.until(lambda addresses=addresses: sent() == [addresses])  # type: ignore[misc]
         for agent in (own, other):
             await agent.close()
 
@@ -122,9 +122,12 @@ async def test_guests_of_a_node_that_is_down_or_gone_are_told_no_more() -> None:
     one, two, three = (a_host(f"h{i}", front, f"10.0.1.{256 - 16 * i}/28") for i in (2, 1, 3))
     web = a_service_on(front)
     for node in (one, three):
-        guest = node.description.guests.add()
-        guest.CopyFrom(GUEST)
-        guest.network_id, guest.address = front.id, f"{node.shares[0].ip_range.partition('/')[0]}/24"
+        standalone = node.description.guests.add()
+        standalone.CopyFrom(GUEST)
+        standalone.network_id, standalone.address = (
+            front.id,
+            f"{node.shares[0].ip_range.partition('/')[0]}/24",
+        )
     store = make_store(one, two, three, front, web, an_attached_task(web, two.id, front))
 
     async with leading(store) as dispatcher:

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 
 from swarmlet.agent.grpc_session import GrpcSession
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
@@ -25,7 +25,7 @@ from swarmlet.manager.reports import ReportCollector
 from swarmlet.store.store import Store
 from swarmlet.transport.grpc_credentials import CHANNEL_OPTIONS
 from tests.builders import NOW, a_service, a_task, make_store
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, change_task, leading, stored
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, change_task, leading, stored
 from tests.unit.manager.dispatcher.wire import NODE, _caller_is_the_node, agent_at, serving
 
 __all__ = ["_caller_is_the_node"]
@@ -53,7 +53,7 @@ async def test_a_task_runs_says_something_and_stops(tmp_path: Path) -> None:
         assert node.status.addr == "127.0.0.1"
 
         lines: list[bytes] = []
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             options = pb.LogOptions(stdout=True, tail=-1)
             async for response in broker.service_logs(LogSubject(service_id=service.id), options):
                 assert not response.warnings
@@ -74,7 +74,7 @@ async def test_a_node_reports_its_networks_to_who_asks(tmp_path: Path) -> None:
         address = await stack.enter_async_context(serving(dispatcher, broker, reports=collector))
         await stack.enter_async_context(agent_at([address], tmp_path))
         await stored(store, lambda: _is_ready(store))
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             (found,) = [each async for each in collector.network_reports((), "")]
 
     assert (found.node_id, found.error) == (NODE.id, "")
@@ -115,14 +115,14 @@ async def test_an_unknown_node_is_told_so(tmp_path: Path) -> None:
         running = await stack.enter_async_context(agent_at([address], tmp_path))
 
         with pytest.raises(NotFound):
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await running
 
 
 async def test_logs_reach_a_manager_that_is_too_busy_for_their_first_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    link = LeaderLink(
+    link = ManagerClient(
         [], channel=lambda address: grpc.aio.insecure_channel(address, CHANNEL_OPTIONS), rng=random.Random(3)
     )
     link._present = f"127.0.0.1:{port}"
@@ -131,7 +131,7 @@ async def test_logs_reach_a_manager_that_is_too_busy_for_their_first_connection(
         yield pb.LogBatch(subscription_id="of a reader that has gone")
 
     store = make_store(NODE)
-    async with leading(store, managers=()) as dispatcher, asyncio.timeout(PATIENCE_SECONDS):
+    async with leading(store, managers=()) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
         broker = LogBroker(store, dispatcher.sessions, now=lambda: NOW, rng=random.Random(5))
         publishing = asyncio.create_task(link.publish_logs(batches()))
         await asyncio.wait([publishing], timeout=0.3)
@@ -183,10 +183,10 @@ async def test_a_stream_that_is_cancelled_under_a_writer_is_an_error_for_him() -
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(_DeafDispatcher(), server)
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    link = LeaderLink([address], channel=grpc.aio.insecure_channel, rng=random.Random(3))
+    link = ManagerClient([address], channel=grpc.aio.insecure_channel, rng=random.Random(3))
     too_much = pb.AgentMessage(hello=pb.Hello(boot_id="x" * 1_000_000))
 
-    async with asyncio.timeout(PATIENCE_SECONDS), link.session() as session:
+    async with asyncio.timeout(TIMEOUT_SECONDS), link.session() as session:
         messages = aiter(session)
         await anext(messages)
         writing = asyncio.create_task(_write_for_ever(session, too_much))

@@ -16,12 +16,12 @@ from swarmlet.agent.stream_session import StreamSession
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.dispatcher.session import Outlet
+from swarmlet.manager.dispatcher.session import MessageSink
 from swarmlet.manager.dispatcher.transports import relay as relay_module
 from swarmlet.manager.dispatcher.transports import relay_server as relayed_module
 from swarmlet.manager.dispatcher.transports.relay import MESSAGE_BYTES_MAX, Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
-from swarmlet.store import time_slicer as pacer
+from swarmlet.store import time_slicer
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import RELAY_PROTOCOL
@@ -31,7 +31,7 @@ from tests.builders import a_node, make_store
 from tests.sim.clock import VirtualLoop, run_virtually
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER
 from tests.unit.manager.dispatcher.fakes import (
-    PATIENCE_SECONDS,
+    TIMEOUT_SECONDS,
     a_published_service,
     a_serving_task,
     leading,
@@ -136,7 +136,7 @@ async def test_an_agent_goes_on_at_its_manager_when_another_one_leads(tmp_path: 
             relaying(store, leadership, let_in=let_in) as address,
             an_agent(a_link(address), tmp_path),
             serving(next_dispatcher) as second,
-            asyncio.timeout(PATIENCE_SECONDS),
+            asyncio.timeout(TIMEOUT_SECONDS),
         ):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
             leadership.leader = pb.RaftMember(node_id=SERVER.node_id, address=second)
@@ -156,7 +156,7 @@ async def test_an_agent_whose_manager_becomes_the_leader_goes_on_there(tmp_path:
         async with (
             relaying(store, leadership, let_in=let_in) as address,
             an_agent(a_link(address), tmp_path),
-            asyncio.timeout(PATIENCE_SECONDS),
+            asyncio.timeout(TIMEOUT_SECONDS),
         ):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
             leadership.is_leader = True
@@ -178,7 +178,7 @@ async def test_the_leader_sends_an_agent_to_another_manager(tmp_path: Path) -> N
         relaying(store, Leadership(leader)) as first,
         relaying(store, Leadership(leader)) as second,
         an_agent(a_link(first), tmp_path),
-        asyncio.timeout(PATIENCE_SECONDS),
+        asyncio.timeout(TIMEOUT_SECONDS),
     ):
         for address in (second, leader, first):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
@@ -217,7 +217,7 @@ async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> No
         leading(store, managers=(), barrier=barrier) as dispatcher,
         serving(dispatcher) as leader,
         relaying(store, Leadership(leader)) as address,
-        asyncio.timeout(PATIENCE_SECONDS),
+        asyncio.timeout(TIMEOUT_SECONDS),
     ):
         async with a_link(address).session() as given_up:
             await given_up.send(hello)
@@ -237,8 +237,8 @@ async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> No
 async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_end() -> None:
     link = relay_module._Link("m1", "10.0.0.2:2377")
     link.connection_made(_Wire())
-    outlet = cast(Outlet, None)
-    sessions = [link.open(f"w{number}", "", pb.AgentMessage(), outlet) for number in range(500)]
+    sink = cast(MessageSink, None)
+    sessions = [link.open(f"w{number}", "", pb.AgentMessage(), sink) for number in range(500)]
 
     link.connection_lost(None)
     ended = []
@@ -253,16 +253,16 @@ async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_en
 async def test_a_new_link_leaves_the_event_loop_to_others_while_sessions_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pacer, "SHARED_SECONDS", 0.0)
+    monkeypatch.setattr(time_slicer, "SHARED_SECONDS", 0.0)
     link = relay_module._Link("m1", "")
     first = pb.AgentMessage(hello=pb.Hello())
     store = make_store(NODE)
-    store.pacer = pacer.Pacer()
+    store.pacer = time_slicer.TimeSlicer()
     async with leading(store, managers=()) as dispatcher:
         relay = Relay(dispatcher, cast(Any, Leadership("")), dial=cast(Any, None), address="", nodes_min=1)
         relay._linking = asyncio.get_running_loop().create_future()
         waiting = [
-            asyncio.create_task(relay.open(f"w{n}", "", first, cast(Outlet, None))) for n in range(100)
+            asyncio.create_task(relay.open(f"w{n}", "", first, cast(MessageSink, None))) for n in range(100)
         ]
         await asyncio.sleep(0)
 
@@ -286,7 +286,7 @@ async def test_no_session_begins_on_a_link_that_was_lost() -> None:
     link.connection_lost(None)
 
     with pytest.raises(NotLeader) as refused:
-        link.open(NODE.id, "", pb.AgentMessage(), cast(Outlet, None))
+        link.open(NODE.id, "", pb.AgentMessage(), cast(MessageSink, None))
 
     assert refused.value.leader_address == "10.0.0.2:2377"
 
@@ -346,16 +346,16 @@ async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_com
         await asyncio.sleep(0.05)
         wire.written.clear()
         for _ in range(200):
-            dispatcher.store.pacer.soon(lambda: time.sleep(pacer.SHARED_SECONDS))
+            dispatcher.store.pacer.soon(lambda: time.sleep(time_slicer.SHARED_SECONDS))
         for _ in range(10):
             link.data_received(beat)
             await asyncio.sleep(0.05)
         node = store.view.nodes.get(NODE.id)
-        answers = wire.written.count(framed(b""))
+        responses = wire.written.count(framed(b""))
         link.connection_lost(None)
 
     assert node is not None and node.status.state == pb.NODE_STATE_READY
-    assert answers == 10
+    assert responses == 10
 
 
 async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -403,7 +403,7 @@ async def test_a_link_that_is_not_accepted_is_tried_again(
         serving(dispatcher) as leader,
         relaying(store, Leadership(leader)) as address,
         an_agent(a_link(address), tmp_path),
-        asyncio.timeout(PATIENCE_SECONDS),
+        asyncio.timeout(TIMEOUT_SECONDS),
     ):
         await dispatcher.sessions.connected(NODE.id, is_patient=True)
 
@@ -426,7 +426,7 @@ async def test_an_agent_that_says_nonsense_ends_only_its_own_session(said: bytes
         relaying(store, Leadership(leader)) as address,
         a_link(address, node_id=other.id).session() as kept,
         a_link(address).session() as session,
-        asyncio.timeout(PATIENCE_SECONDS),
+        asyncio.timeout(TIMEOUT_SECONDS),
     ):
         for each in (kept, session):
             await each.send(pb.AgentMessage(hello=pb.Hello()))
@@ -447,10 +447,10 @@ async def test_logs_and_answers_go_to_the_leader() -> None:
         serving(dispatcher) as leader,
         relaying(store, Leadership(leader)) as address,
     ):
-        answer = await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+        response = await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
-    assert answer.session.leader_address == LEADER_ADDRESS
-    assert answer.session.node.id == NODE.id
+    assert response.session.leader_address == LEADER_ADDRESS
+    assert response.session.node.id == NODE.id
 
 
 @pytest.mark.parametrize("case", ["a small swarm", "a leader of an earlier release"])
@@ -474,7 +474,7 @@ async def test_an_agent_finds_another_manager_when_its_own_is_lost(tmp_path: Pat
         leading(store, managers=()) as dispatcher,
         serving(dispatcher) as leader,
         AsyncExitStack() as follower,
-        asyncio.timeout(PATIENCE_SECONDS),
+        asyncio.timeout(TIMEOUT_SECONDS),
     ):
         address = await follower.enter_async_context(relaying(store, Leadership(leader)))
         link = a_link(address)

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from swarmlet.agent import manager_client as leaderlink
-from swarmlet.agent.manager_client import LeaderLink
+from swarmlet.agent import manager_client
+from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.agent.readiness import Readiness
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
@@ -23,7 +23,7 @@ from tests.builders import NOW, a_service, a_task, make_store
 from tests.simulated import SimulatedRuntime
 from tests.unit.ca.bootstrapped import CLUSTER
 from tests.unit.ca.builders import CLUSTER_ID
-from tests.unit.manager.dispatcher.fakes import PATIENCE_SECONDS, leading, stored
+from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, leading, stored
 from tests.unit.manager.dispatcher.streams import NODE, a_link, an_agent, answer_to, serving
 from tests.unit.manager.dispatcher.wire import serving as serving_grpc
 
@@ -101,7 +101,7 @@ async def test_a_caller_without_the_certificate_of_the_swarm_gets_no_session() -
         lambda: CLUSTER.identity("w1", pb.NODE_ROLE_WORKER, cluster_id="another"), AGENT_PROTOCOL
     )
     async with leading(make_store(NODE), managers=()) as dispatcher, serving(dispatcher) as address:
-        link = LeaderLink(
+        link = ManagerClient(
             [address],
             channel=grpc.aio.insecure_channel,
             rng=random.Random(3),
@@ -120,7 +120,7 @@ async def test_a_connection_outlives_the_leadership_of_its_manager(tmp_path: Pat
     dispatcher = await leadership.__aenter__()
 
     async with serving(dispatcher, let_in=let_in) as address, an_agent(a_link(address), tmp_path) as agent:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
             await leadership.__aexit__(None, None, None)
             assert not dispatcher.sessions
@@ -152,11 +152,11 @@ async def test_a_call_after_a_long_pause_is_made_with_the_certificate_that_the_n
 
     async with leading(make_store(NODE), managers=()) as dispatcher, serving(dispatcher) as address:
         link = a_link(address, channel=channel)
-        async with asyncio.timeout(PATIENCE_SECONDS), link.session():
+        async with asyncio.timeout(TIMEOUT_SECONDS), link.session():
             await asyncio.gather(report(), report())
             assert len(made) == 1
 
-            monkeypatch.setattr(leaderlink, "CHANNEL_SECONDS_MAX", 0)
+            monkeypatch.setattr(manager_client, "CHANNEL_SECONDS_MAX", 0)
             await report()
             assert len(made) == 2
     await server.stop(None)
@@ -166,5 +166,5 @@ async def test_the_end_of_a_connection_ends_its_session() -> None:
     async with leading(make_store(NODE), managers=()) as dispatcher, serving(dispatcher) as address:
         await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await dispatcher.sessions.disconnected(NODE.id)

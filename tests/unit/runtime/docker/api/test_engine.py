@@ -144,7 +144,7 @@ async def test_engine_in_trouble_is_told_with_its_words(engine: MockEngine) -> N
 async def test_slow_answer_is_not_called_a_dead_engine(
     engine: MockEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(docker_connection, "ASK_SECONDS_MAX", 1.0)
+    monkeypatch.setattr(docker_connection, "REQUEST_TIMEOUT_SECONDS", 1.0)
     engine.answers["GET /version"] = lambda request: request.hang()
 
     with pytest.raises(EngineUnavailable, match="did not answer within 1 s"):
@@ -237,16 +237,16 @@ async def test_engine_that_dies_during_a_pull_is_told_as_that(
 async def test_a_pull_may_take_long_but_not_stall(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(docker_engine, "LONG_CALL_SECONDS_MAX", 1.0)
-    said: list[bytes] = []
+    monkeypatch.setattr(docker_engine, "LONG_CALL_TIMEOUT_SECONDS", 1.0)
+    output: list[bytes] = []
 
     def pull(request: Request) -> None:
         request.send_response(200)
         request.send_header("Transfer-Encoding", "chunked")
         request.end_headers()
         for _ in range(4):
-            said.append(b'{"status": "Downloading"}\r\n')
-            request.wfile.write(b"%x\r\n%s\r\n" % (len(said[-1]), said[-1]))
+            output.append(b'{"status": "Downloading"}\r\n')
+            request.wfile.write(b"%x\r\n%s\r\n" % (len(output[-1]), output[-1]))
             engine.closing.wait(0.4)
         request.hang()
 
@@ -255,7 +255,7 @@ async def test_a_pull_may_take_long_but_not_stall(
     async with asyncio.timeout(10):
         with pytest.raises(EngineUnavailable, match="did not answer within 1 s"):
             await runtime.engine.pull("registry/large:1", b"")
-    assert len(said) == 4
+    assert len(output) == 4
 
 
 async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
@@ -282,14 +282,14 @@ async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
         await runtime.images.provide("demo:1", b"", no_progress)
 
     assert len(sent) > 6
-    assert sum("/images/create" in asked for asked in engine.asked) == 1
+    assert sum("/images/create" in requested for requested in engine.asked) == 1
 
 
 async def test_refusal_of_a_registry_is_told_in_the_middle_of_a_pull(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
-    said = b'{"status": "Pulling"}\r\n{"errorDetail": {"message": "denied: quota"}}\r\n'
-    engine.answers["POST /images/create"] = lambda request: request.stream(said)
+    output = b'{"status": "Pulling"}\r\n{"errorDetail": {"message": "denied: quota"}}\r\n'
+    engine.answers["POST /images/create"] = lambda request: request.stream(output)
 
     with pytest.raises(EngineRefused, match="denied: quota"):
         await runtime.engine.pull("registry/large:1", b"")
@@ -298,14 +298,14 @@ async def test_refusal_of_a_registry_is_told_in_the_middle_of_a_pull(
 async def test_creation_and_disk_usage_may_take_longer_than_other_calls(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(docker_engine, "CALL_SECONDS_MAX", 3.0)
+    monkeypatch.setattr(docker_engine, "CALL_TIMEOUT_SECONDS", 3.0)
 
     def late(status: int, body: object) -> Callable[[Request], None]:
-        def answer(request: Request) -> None:
+        def response(request: Request) -> None:
             engine.closing.wait(3.5)
             request.say(status, body)
 
-        return answer
+        return response
 
     engine.answers |= {
         "GET /images/demo:1@sha256:4711/json": lambda request: request.say(200, {}),
@@ -385,8 +385,8 @@ async def test_container_that_the_engine_could_not_describe_is_looked_at_again(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(docker_containers, "_RETRY_SECONDS", 0.01)
-    answers = iter([(500, {"message": "try again"}), (404, {"message": "No such container: c1"})])
-    engine.answers["GET /containers/c1/json"] = lambda request: request.say(*next(answers))
+    responses = iter([(500, {"message": "try again"}), (404, {"message": "No such container: c1"})])
+    engine.answers["GET /containers/c1/json"] = lambda request: request.say(*next(responses))
     container = runtime.keep("task1", "c1")
 
     await runtime.ready()
@@ -428,17 +428,17 @@ async def test_no_registry_is_asked_for_an_image_that_is_given_by_its_id(
 
     await runtime.images.provide(image, b"", no_progress)
 
-    assert not [asked for asked in engine.asked if "/images/create" in asked]
+    assert not [requested for requested in engine.asked if "/images/create" in requested]
 
 
 async def test_image_that_the_engine_lists_and_cannot_run_is_pulled(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     """As after a change of where the engine keeps its images."""
-    said: list[str] = []
+    output: list[str] = []
 
     def create(request: Request) -> None:
-        if len(said) > 1:
+        if len(output) > 1:
             request.say(201, {"Id": "c1", "Warnings": []})
         else:
             request.refuse(404, "content digest sha256:4711: not found")
@@ -450,11 +450,11 @@ async def test_image_that_the_engine_lists_and_cannot_run_is_pulled(
     }
 
     def progress(text: str) -> None:
-        said.extend([text, "pulled"])
+        output.extend([text, "pulled"])
 
     await runtime.controller(task_of_digest(), RESOURCES, progress).prepare()
 
-    assert said == ["pulling image demo:1@sha256:4711", "pulled"]
+    assert output == ["pulling image demo:1@sha256:4711", "pulled"]
 
 
 async def logs_of(runtime: DockerRuntime, *, tty: bool = False, tail: int = -1) -> list[LogRecord]:
