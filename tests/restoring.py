@@ -1,4 +1,4 @@
-"""For state machines of tests, which are small: a snapshot's bytes collected, and taken up at once."""
+"""Restores the small state machines of tests: collects a snapshot's bytes and applies them at once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Examines this node's networks when a manager asks for a report. Made by the agent for each session."""
+"""Diagnoses this node's networks when a manager requests a report. The agent makes one per session."""
 
 from __future__ import annotations
 

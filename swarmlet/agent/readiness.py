@@ -1,4 +1,4 @@
-"""Whether this node can run tasks: only while its runtime answers. If not, the managers are told.
+"""Checks that this node's runtime responds, and reports to the managers if it cannot run tasks.
 
 Used by the agent. Slow answers, and short absences such as a restart of the engine, do not count.
 """

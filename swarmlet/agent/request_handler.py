@@ -1,4 +1,4 @@
-"""Answers the leader's calls to this node: commands in tasks, resource and disk usage, pruning.
+"""Handles the leader's requests to this node: commands in tasks, resource and disk usage, pruning.
 
 Made by the agent for each session. Every call has a stream of its own, and ends with it.
 """

@@ -1,4 +1,4 @@
-"""A session on a connection of its own, as `manager.dispatcher.transports.stream` serves it."""
+"""The agent's side of a session over a framed TLS stream, which large swarms use instead of gRPC."""
 
 from __future__ import annotations
 

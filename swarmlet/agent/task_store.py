@@ -1,4 +1,4 @@
-"""What this node remembers across restarts of the daemon: its tasks, and the last endpoint table.
+"""Stores this node's tasks and the last endpoint table across restarts of the daemon.
 
 A file for each, replaced atomically. Not synced: they have to survive a restart of the daemon, but not one
 of the host, which ends the tasks; after that, other tasks may have their addresses.

@@ -1,4 +1,4 @@
-"""One task, from ASSIGNED to its end.
+"""The state machine of one task, from ASSIGNED to a terminal state.
 
 A machine drives one `TaskController` towards the desired state, step by step, and reports every state that it
 reaches. It knows nothing of managers: the worker sets its desired state and receives its statuses. Observed

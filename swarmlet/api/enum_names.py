@@ -1,4 +1,4 @@
-"""Docker's words for the values of enums: TASK_STATE_RUNNING is "running".
+"""Docker's names for enum values: TASK_STATE_RUNNING is "running".
 
 The one place that knows them, in JSON, flags, filters and what people read. Imports little, as every
 command needs it.

@@ -1,4 +1,4 @@
-"""What sets jobs apart from other services: they run to their end, and may have a schedule.
+"""Jobs: services whose tasks run to completion, optionally on a cron schedule.
 
 A run is what Docker calls a job iteration. Control begins one for a user, the
 orchestrator one whose time has come; both by `begin_run`.

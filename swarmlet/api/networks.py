@@ -1,4 +1,4 @@
-"""What a network object says about itself: its driver, its subnets, whether it is the cluster's own.
+"""Properties of a network object: its driver, its subnets, and whether the cluster manages it.
 
 Pure functions of stored objects, for control, the allocator, the dispatcher and all that shows
 networks. The option and label names are Docker's.

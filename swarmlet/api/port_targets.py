@@ -1,4 +1,4 @@
-"""What published ports lead to inside of a task, and when a task has to be replaced for them. Pure.
+"""The target ports of a task, and when a change of published ports requires a new task. Pure.
 
 Shared by all that have to come to the same result: the managers, which replace tasks and tell nodes where
 requests go; the nodes, which may be told by an older manager; and the command line, which waits for both.

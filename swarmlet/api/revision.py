@@ -1,4 +1,4 @@
-"""Whether a task is as its service says now, or has to be replaced.
+"""Decides whether a task matches its service's current spec or has to be replaced.
 
 Shared by all that have to come to the same result: the manager, which replaces tasks, and what waits for it.
 """

@@ -1,4 +1,4 @@
-"""The order of task states and what follows from it.
+"""The order of task states, and predicates on a task's actual and desired state.
 
 States are numbered in the order in which a task passes them (SwarmKit's
 numbering), so "at least running" is a comparison.

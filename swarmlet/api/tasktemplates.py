@@ -1,4 +1,4 @@
-"""Docker's templates in a task's spec: `{{.Task.Slot}}` and its kin.
+"""Expands Docker's templates in a task's spec, such as `{{.Task.Slot}}`.
 
 Called by the runtimes while they prepare a task, and by the managers for its hostname and
 for a new spec.

@@ -1,4 +1,4 @@
-"""What both ends of a gRPC call must agree on beside the messages."""
+"""Limits and metadata keys that gRPC clients and servers share."""
 
 from __future__ import annotations
 

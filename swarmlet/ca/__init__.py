@@ -1,4 +1,4 @@
-"""Identities: the root CA, join tokens, node certificates, mutual TLS and role checks.
+"""The certificate authority: the root CA, join tokens, node certificates and encryption keys.
 
 Every connection between nodes is made with this package; `node` and `control` call it. It does not
 know the store: callables tell it which nodes were removed and which tokens are valid.

@@ -1,4 +1,4 @@
-"""Who a node is: its key, its certificate and the root that it trusts, and their file.
+"""A node's identity: its key, its certificate and the root CA that it trusts, and their file.
 
 The node keeps one Identity, replaces it when it is renewed, and hands it to
 everything that speaks TLS. The private key is made here and leaves the process

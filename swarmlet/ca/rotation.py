@@ -1,4 +1,4 @@
-"""How one root replaces another: what each step does to the cluster's root CA.
+"""Root CA rotation: what each step changes in the cluster's root CA.
 
 The state is in the cluster object, so a rotation continues after a change of leader. `control`
 begins one, the leader's controller takes the steps, and the dispatcher tells nodes which roots to

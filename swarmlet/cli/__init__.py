@@ -1,4 +1,4 @@
-"""The command line: one file per noun, with Docker's words and flags.
+"""The command line, with Docker's commands and flags: `commands` has a module or package per group.
 
 `main` is the console script. Every command but `daemon` and `lab` talks to a
 daemon's local socket through `client`; nothing here touches the cluster's state

@@ -1,4 +1,4 @@
-"""The daemon's side of `delegation`: runs commands that take less time than a program needs for its imports.
+"""The daemon's side of `delegation`: runs short commands for the client, which then need not import them.
 
 It answers only commands that succeed at once with a short output. It declines all others, which the
 program then runs itself: so errors, waiting and Ctrl-C are handled in one place. Commands run in

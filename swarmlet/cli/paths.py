@@ -1,4 +1,4 @@
-"""Where a daemon of this user listens and keeps its state; imports nothing that takes time."""
+"""The default paths of the daemon's socket and state directory. Imports nothing slow."""
 
 from __future__ import annotations
 

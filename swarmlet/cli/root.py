@@ -1,4 +1,4 @@
-"""The whole tree of commands: global options and the list of nouns, each imported when used."""
+"""The root command: global options and the command groups, each imported when it is used."""
 
 from __future__ import annotations
 

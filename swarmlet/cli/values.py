@@ -1,4 +1,4 @@
-"""Durations, sizes and numbers in the syntax of Docker's flags, and back for people.
+"""Parses and formats durations, sizes and numbers in the syntax of Docker's flags.
 
 Pure functions for the flag types and the output. Parsers raise ValueError with
 the reason: "must be a whole number, ..."; nothing here knows a flag or a message.

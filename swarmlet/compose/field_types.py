@@ -1,4 +1,4 @@
-"""The kinds of values in a Compose file: how each is validated and read, and how files are merged.
+"""The field types of a Compose file: how each is validated, read and merged.
 
 Reading gives a value's one long form, which `stack config` prints, and leaves out empty values.
 Merging follows Docker's client: a later file adds to lists and mappings, and its empty, zero or

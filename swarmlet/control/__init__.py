@@ -1,4 +1,4 @@
-"""How users read and change the cluster; there is no other way.
+"""The control API: every read and change of the cluster by a user goes through this package.
 
 `interface.ControlInterface` lists all operations. `control.Control` answers on the leader,
 `forwarding.ForwardingControl` on every manager, `not_manager.NotManagerControl` on other daemons; `grpc`

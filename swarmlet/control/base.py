@@ -1,4 +1,4 @@
-"""What the parts of `Control` share: how they write to the store, and how they show its objects.
+"""The base class of the parts of `Control`: store transactions, and objects as users see them.
 
 A write is done once per operation id, on the leader, and never based on old state. Every object that
 control returns passes `ControlBase._prepare`: it removes secrets, and adds what only this manager knows.

@@ -1,4 +1,4 @@
-"""The state that a swarm begins with: a new one, or one whose managers were lost except for one."""
+"""Bootstraps the state of a swarm: a new one, or one that is recovered from a single manager."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the two front ends of the cluster share: the API for Docker's clients, and the dashboard."""
+"""Code shared by the two front ends of the control API: the Docker Engine API and the dashboard."""
 
 from __future__ import annotations
 

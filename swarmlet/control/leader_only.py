@@ -1,4 +1,4 @@
-"""Requests that only the leader can answer: ended when it stops leading.
+"""Leader-only requests, which are cancelled when leadership is lost.
 
 Agents then connect to another manager.
 """

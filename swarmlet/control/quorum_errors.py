@@ -1,4 +1,4 @@
-"""Explains to users why there is no leader: which managers are missing, since when, and what to do.
+"""Errors for a lost quorum: which managers are missing, since when, and what to do.
 
 Based on what this one manager sees. Used by `forwarding`; `grpc` marks these errors on the wire.
 """

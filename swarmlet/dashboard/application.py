@@ -1,4 +1,4 @@
-"""All routes, and the handling that every answer needs."""
+"""The dashboard's routes, and the error handling that they share."""
 
 from __future__ import annotations
 

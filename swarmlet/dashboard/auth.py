@@ -1,4 +1,4 @@
-"""Logins: by a link that works once, by an access token, or by another manager's pass.
+"""Authentication: by a one-time link, an access token, or another manager's handoff token.
 
 There are no passwords, and no initial account that the first visitor could claim. A link's session
 lives in this process. A token is looked up for each request, on any manager, so that removing it logs

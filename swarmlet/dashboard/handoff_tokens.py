@@ -1,4 +1,4 @@
-"""Signed passes, with which a page whose manager is lost logs in at another one.
+"""Signed handoff tokens, with which a page whose manager is lost logs in at another one.
 
 All managers have the signing key. An open page keeps a pass in memory and gets a new one every few
 minutes. Passes are neither stored nor looked up, so they also work without a majority. Each manager

@@ -1,4 +1,4 @@
-"""Checks that every request must pass first, and headers that every answer has."""
+"""Middleware: security checks of every request, and the headers of every response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work that is done once for all open tabs, and only while there are any."""
+"""A background poller that all open tabs share, and that runs only while there are any."""
 
 from __future__ import annotations
 

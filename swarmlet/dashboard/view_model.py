@@ -1,4 +1,4 @@
-"""The cluster as pages show it: rows by kind, changes since the last look, and problems.
+"""The view model of the cluster: rows by kind, changes since the last update, and problems.
 
 Rows are written as JSON once, when they change, for all tabs and all snapshots.
 """

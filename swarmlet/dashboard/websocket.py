@@ -1,4 +1,4 @@
-"""The one connection of an open tab: the feed, and other streams that its page requests.
+"""The WebSocket of an open tab: the feed, and other streams that its page requests.
 
 A page sends {"do": "logs" | "events" | "use", "id": N, ...} and gets messages with that id until it
 sends {"do": "stop", "id": N} or receives the last one, which has "end". Each stream waits for the

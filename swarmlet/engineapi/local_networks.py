@@ -1,4 +1,4 @@
-"""Local networks: the engine's networks that represent the swarm's on this node.
+"""Local networks: the engine's networks that represent the swarm's networks on this node.
 
 A network of the swarm has a local network on the engine while containers are on it, or may join it. Clients
 see only the swarm's network: in every answer the local network has its id, name and driver, and it is found

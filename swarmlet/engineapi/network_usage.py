@@ -1,4 +1,4 @@
-"""Finds out which networks of the swarm are in use, and waits for those that are about to leave one."""
+"""Finds out which networks are in use, and waits for containers that are about to leave one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The daemon that answers the requests."""
+"""The interface of the daemon that serves the requests."""
 
 from __future__ import annotations
 

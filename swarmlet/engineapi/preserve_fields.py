@@ -1,4 +1,4 @@
-"""Keeps settings of services that a client of the Engine API, or its version, does not know.
+"""Preserves the fields of a service that a client of the Engine API, or its API version, does not know.
 
 Such clients read a spec, change it, and send it back without the keys that they do not know. Those
 settings would be lost, so they stay as they are; `swarmlet service update` can change them.

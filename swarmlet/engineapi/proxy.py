@@ -1,4 +1,4 @@
-"""Passes requests to the engine, and its answers back, as they arrive.
+"""A streaming reverse proxy to the node's Docker Engine.
 
 Data is read from one side only as fast as the other takes it, and a client that disconnects ends
 its request. Connections that stop being HTTP (`docker exec`, `attach`, BuildKit's sessions) then

@@ -1,4 +1,4 @@
-"""Answers in the form that Docker's clients expect."""
+"""HTTP responses in the form that Docker's clients expect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/secrets` and `/configs`: two nouns with the same requests. No answer has a secret's data."""
+"""`/secrets` and `/configs`, which have the same requests. No response contains a secret's data."""
 
 from __future__ import annotations
 

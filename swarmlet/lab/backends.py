@@ -1,4 +1,4 @@
-"""Where the nodes of a lab run: together on this machine, or each on a host of its own.
+"""The backends of a lab: all nodes on this machine, or each on a host of its own.
 
 `Lab` does the same to nodes through both classes. On the machine, a node is a daemon on a loopback
 address, and shares the engine with others; as a host, it has its own namespaces and engine. Neither

@@ -1,4 +1,4 @@
-"""A constant stream of HTTP requests that counts failures and their reasons.
+"""A load generator: sends HTTP requests at a constant rate, and counts failures by reason.
 
 Open loop: request n is due at n / rate seconds, whether or not earlier ones were answered, so a
 server that stalls shows as latency and not as fewer requests. Used by the demo, the tests and the

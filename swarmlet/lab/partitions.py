@@ -1,4 +1,4 @@
-"""Cuts a node off the network, and reconnects it: `lab cut` and `lab heal`.
+"""Network partitions: `lab cut` disconnects a node, and `lab heal` reconnects it.
 
 A node's processes are in a control group of their own, by which nftables recognises their sockets.
 Packets that a cut node's sockets send are marked. On arrival, a packet between two sockets of the

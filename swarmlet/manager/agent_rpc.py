@@ -1,4 +1,4 @@
-"""Calls from the leader to agents: sent through a session, answered by a stream that the agent opens.
+"""RPCs from the leader to agents: the request goes through the session, the response on a new stream.
 
 Agents open all connections. `control` uses `call` through a protocol of its own, since it may not import this
 package. Messages in transit are limited in both directions, so a slow reader slows the writer down.

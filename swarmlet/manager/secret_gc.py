@@ -1,4 +1,4 @@
-"""Deletes earlier versions of secrets and configs once no service could roll back to them.
+"""Garbage collection of earlier versions of secrets and configs that no service can return to.
 
 `control.resources.secrets_configs` creates these versions. Keys: ("secret" or "config", id).
 """

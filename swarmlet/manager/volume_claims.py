@@ -1,4 +1,4 @@
-"""Keeps volume claims true. The scheduler makes a claim when it assigns the volume's first task.
+"""Reconciles volume claims. The scheduler makes a claim when it assigns the volume's first task.
 
 This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
 again under a new id, and removes claims that protect no data.

@@ -1,4 +1,4 @@
-"""The cluster's networks in this node's kernel.
+"""The data plane: sets up and combines everything that the cluster's networks need in this node's kernel.
 
 `KernelDataplane` is what the agent uses with a Docker Engine, on kernels that can do it. It puts together the
 `driver`, through which the engine plugs containers in, and the `reconciler`, which makes the kernel match the

@@ -1,4 +1,4 @@
-"""What the endpoint table means for one node: its overlays, service addresses and names. Pure."""
+"""Derives one node's desired state from the endpoint table: overlays, virtual IPs and names. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the overlays of this node are told, and what they answer. Plain values."""
+"""The specs, results and errors of this node's overlays. Plain values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agent tells its node's networks, and what it expects of them."""
+"""The interface between the agent and its node's networks: the endpoint table and its consumers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a balancer is told, and what it promises.
+"""Virtual services, and the interface of the balancers that program them into the kernel.
 
 For every virtual IP, in the namespace where it works:
   - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in turn, with port and

@@ -1,4 +1,4 @@
-"""A small process that outlives the daemon and then answers the containers' DNS queries in its place.
+"""The DNS fallback: a small process that outlives the daemon and then serves the containers' queries.
 
 Traffic between containers is the kernel's and needs no daemon, but DNS does. The DNS fallback reads what
 the daemon has saved: which containers are on which network, and the endpoint table. The next daemon

@@ -1,4 +1,4 @@
-"""Consensus between managers: PySyncObj's engine, made safe.
+"""Consensus between managers: Raft, built on PySyncObj's engine, with a durable log and corrected defects.
 
 A replicated log of opaque byte strings. Nothing outside imports pysyncobj; nothing in here knows what the
 bytes mean. `consensus` is the interface for other packages.

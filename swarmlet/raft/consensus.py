@@ -1,4 +1,4 @@
-"""The interface through which other packages use raft."""
+"""The consensus interface, through which other packages use Raft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Elections with a question first (pre-vote), so that they do not disturb a leader that is still heard.
+"""Leader election with pre-vote, so that a candidate does not disturb a healthy leader.
 
 A follower that hears no leader first asks whether it would win; only then does it raise the term. A manager
 that hears a leader does not vote, unless that leader asked for the election.

@@ -1,4 +1,4 @@
-"""What the journal and the snapshot have in common: a file whose contents are sealed piece by piece.
+"""Encryption at rest for the write-ahead log and the snapshot: files that are sealed piece by piece.
 
 A file begins with `magic, key id, file id, crc32, check`. The key id names the key that
 seals everything in the file. The check is an empty text sealed with that key: it tells

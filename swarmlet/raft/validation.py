@@ -1,4 +1,4 @@
-"""Checks whether a message from another manager is possible at all, before anything is done with it.
+"""Validates a message from another manager before anything is done with it.
 
 `core` asks for every message. Managers are authenticated and trusted to keep to the protocol, but a defect,
 or damage, in one of them must not bring down the others or get into their logs. So numbers that are too

@@ -1,4 +1,4 @@
-"""Callers that wait for something that a round of this manager brings about.
+"""Futures of callers that wait for a result of a later round of the protocol.
 
 Used by `node` only, on its loop. None waits for ever: `stop` answers all that are left.
 """

@@ -1,4 +1,6 @@
-"""The durable log: entries, term, vote and commit index in one append-only file.
+"""The write-ahead log (WAL, or journal): entries, term, vote and commit index in one append-only file.
+
+An entry is acknowledged only after it has been synced to disk (fsync).
 
 Used by `core`. What is added is in memory at once and on disk after `sync`, which is the
 only method that touches the file after opening and may run in a thread while nothing else

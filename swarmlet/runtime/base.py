@@ -1,4 +1,4 @@
-"""The whole contract of a runtime on one page.
+"""The interface that every runtime implements.
 
 A `Runtime` belongs to one node and makes a `TaskController` per task. The agent's
 task machine calls the controller's methods one at a time, in this order:

@@ -1,4 +1,4 @@
-"""Keeps turns of the event loop short when many callers have much to compute."""
+"""Time slicing: keeps iterations of the event loop short when many callers have much to compute."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks what must always hold of the tables, the slow way: from every object.
+"""Checks the invariants of the tables by reading every object. Slow.
 
 For `system check` and for tests; a running manager has no time for it.
 """

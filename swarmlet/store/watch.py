@@ -1,4 +1,4 @@
-"""Tells readers what changed, in commit order and without gaps.
+"""Watches: deliver changes to readers in commit order and without gaps.
 
 A watcher that falls too far behind does not hold up others: its next read raises WatchOverflow, and it has to
 read the view again.

@@ -1,4 +1,4 @@
-"""How a machine without a certificate gets one: two HTTPS requests beside the cluster's port.
+"""Bootstraps a joining node: two HTTPS requests fetch the root CA and the node's first certificate.
 
 gRPC in Python can neither make a client certificate optional nor connect without
 verifying, so joining has ports of its own: see `tls_ports`. TLS 1.3, the

@@ -1,4 +1,4 @@
-"""Why an agent's session ends, as its connection carries it."""
+"""Encodes and decodes the reason for which an agent's session is closed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections to managers without gRPC: mutual TLS 1.3 on the ports where nodes join.
+"""Dials managers without gRPC: mutual TLS 1.3 on their join ports.
 
 A `Dialer` makes them; `admit` and `admit_agent` identify the caller and check its role. They carry
 the messages of `raft.transport`, or an agent's session. A connection keeps the certificates that it

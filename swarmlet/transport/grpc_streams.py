@@ -1,4 +1,4 @@
-"""Streaming to the other side of a gRPC call, so that whatever makes the messages ends with the call.
+"""Helpers for gRPC streams that stop the producer of the messages when the call ends.
 
 Given to a stub, an asynchronous iterator is waited for by gRPC, and never closed, also after
 the call has ended.

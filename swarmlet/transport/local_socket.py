@@ -1,4 +1,4 @@
-"""A socket in the file system that only its user may open, from the first moment on."""
+"""Creates a Unix socket that only its owner may open, without a moment of wider permissions."""
 
 from __future__ import annotations
 

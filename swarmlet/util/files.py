@@ -1,4 +1,4 @@
-"""Writing files so that a crash leaves the old or the new content, never a mixture; and their directories."""
+"""Atomic, durable file writes: a crash leaves the old or the new content, never a mixture."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measured values as counts, for metrics: the code that measures owns one, and `node/metrics` shows it."""
+"""A histogram for metrics: the code that measures owns it, and `node/metrics` exports it."""
 
 from __future__ import annotations
 

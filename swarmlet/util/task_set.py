@@ -1,4 +1,4 @@
-"""Tasks that work in the background of their owner, and end with it."""
+"""A set of background asyncio tasks that are cancelled when their owner stops."""
 
 from __future__ import annotations
 

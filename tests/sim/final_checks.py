@@ -1,4 +1,4 @@
-"""What must be so when a simulated cluster has been whole for a while.
+"""The final checks of a simulated cluster that has been free of faults for a while.
 
 Each check yields what is not (yet) as it must be, in words. `differences` is asked again
 and again until it is empty or the time is over.

@@ -1,4 +1,4 @@
-"""A cluster for stories: a few words for what happens to it, and the reckoning at the end of each.
+"""A simulated cluster for scenario tests, with helpers for faults and the final checks.
 
 Every story ends whole: what is broken is healed, and everything that the judge saw and
 `final_checks` finds must be as it should.

@@ -1,4 +1,4 @@
-"""What must hold at every moment of a simulated cluster's life.
+"""The invariants that hold at every moment in a simulated cluster.
 
 The judge hears of every committed entry and of every start and stop in an engine. What
 is committed first on any manager is the truth, kept in a store of its own. The checks

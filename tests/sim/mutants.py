@@ -1,4 +1,4 @@
-"""What the protocol would be without one of its corrections: so that tests are known to be able to fail.
+"""Mutants of the protocol, each without one of its corrections: they show that the tests can fail.
 
 Each is a context manager that replaces the corrected method by what PySyncObj, or a
 plain reading of Raft, would do.

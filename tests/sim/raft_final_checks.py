@@ -1,4 +1,4 @@
-"""The end of a schedule: peace, then the reckoning."""
+"""The end of a schedule: all faults are healed, then the final checks run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`swarmlet daemon`: from flags to a DaemonConfig; the rest is the daemon's."""
+"""`swarmlet daemon`: turns flags into a DaemonConfig and starts the daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `inspect` does for every noun: Docker's JSON of its objects, a template, or a text for people."""
+"""`inspect` for every kind of object: Docker's JSON, a template, or readable text."""
 
 from __future__ import annotations
 

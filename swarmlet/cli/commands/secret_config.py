@@ -1,4 +1,4 @@
-"""`swarmlet secret` and `swarmlet config`: two nouns with the same verbs.
+"""`swarmlet secret` and `swarmlet config`: two command groups with the same commands.
 
 Docker's words, columns and defaults, and an `update` that Docker does not have. Secret data comes
 from a file or standard input, never from the command line, which every user of the machine can

@@ -1,4 +1,4 @@
-"""`swarmlet version` and `swarmlet inspect`: commands without a noun, as in Docker."""
+"""`swarmlet version` and `swarmlet inspect`: commands outside of any group, as in Docker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a service has converged, and when it never will: the rule for every command that waits.
+"""Decides whether a service has converged or never will, for every command that waits.
 
 Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `look`. A service
 has converged when each of its tasks

@@ -1,4 +1,4 @@
-"""How long commands wait for the cluster: the flag `--wait-timeout`, and the message after Ctrl-C."""
+"""The timeout of commands that wait for the cluster (`--wait-timeout`), and the message after Ctrl-C."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cluster's state of its networks, as far as a diagnosis compares it with reports. Pure values."""
+"""The desired state of the cluster's networks, which a diagnosis compares with the nodes' reports. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings of a service that could not be carried out, although earlier versions stored them.
+"""Rejects service settings that cannot be carried out, although earlier versions stored them.
 
 They are refused where they are new. A service that has one already can still be changed and rolled back.
 """

@@ -1,4 +1,4 @@
-"""What networks, services and tasks are given before tasks can be placed: subnets, ports, addresses.
+"""Allocates subnets, ports and addresses to networks, services and tasks before tasks are scheduled.
 
 `allocator` is the controller; the other modules compute what it commits. None talks to a node.
 """

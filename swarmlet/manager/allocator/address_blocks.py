@@ -1,4 +1,4 @@
-"""Shares: the addresses of an attachable network that a node may assign itself, to standalone containers.
+"""Address blocks (shares): the part of an attachable network that a node assigns to standalone containers.
 
 Called by the allocator. A standalone container is a container that does not belong to a task; its engine
 gives it an address at once, even if no manager can be reached, so each node needs a range of its own. Nodes

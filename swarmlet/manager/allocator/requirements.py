@@ -1,4 +1,4 @@
-"""What a service and its tasks must have before a task can be given a node: ports, and addresses on networks.
+"""The ports and addresses that a service and its tasks require before a task can be scheduled.
 
 A service has a virtual IP on every overlay that its spec names, and on the ingress network while it publishes
 ports there; none in dnsrr mode. On a network with IPv6 it has one of each family.

@@ -1,4 +1,4 @@
-"""What a network gets before tasks can be on it: a VXLAN id, and subnets with their gateways.
+"""Allocates a network's VXLAN id, subnets and gateways.
 
 Called by the allocator. Subnets that the user left open come from the cluster's pools,
 the lowest free one that no node uses itself; the ingress network gets a larger one, from the

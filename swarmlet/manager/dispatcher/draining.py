@@ -1,4 +1,4 @@
-"""A task leaves the load balancers of all nodes before it is told to stop.
+"""Connection draining: a task leaves the load balancers of all nodes before it is stopped.
 
 It drains from when the endpoint table says that it takes no new connections, until every READY node has
 confirmed that, connected or not: a node without a session returns or becomes DOWN. A node that was

@@ -1,4 +1,4 @@
-"""Decides which nodes are up: heartbeats in, node states out.
+"""Failure detection: marks a node Down after its heartbeat timeout, and Ready when heartbeats resume.
 
 Owned by the dispatcher, which reports every message from a node; writes `Node.status`. Only the leader runs
 it. When a manager begins to lead, every node has the full grace period to come back. A node that

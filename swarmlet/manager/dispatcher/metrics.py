@@ -1,4 +1,4 @@
-"""Counts and durations of tasks' lives, which the leader takes from changes; for metrics only."""
+"""Metrics of tasks' state changes: counts and durations, taken by the leader from the store's changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One agent's session: what it has been told, what it must still be told, what it confirmed.
+"""One agent's session: the assignments that were sent, are still to be sent, and were acknowledged.
 
 Made and fed by the dispatcher; holds no state that outlives the stream. Nothing is queued: the dispatcher
 marks what changed, and messages are made from the store when the sink can take them. So a slow agent costs

@@ -1,4 +1,4 @@
-"""Moves agents between managers, so that each has its share of the connections.
+"""Balances sessions: moves agents so that the managers have about the same number of connections.
 
 If two others relay sessions, the leader keeps none itself, since it has enough to do.
 """

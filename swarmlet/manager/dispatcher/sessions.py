@@ -1,4 +1,4 @@
-"""Which agents are connected, and which of them are told of a change.
+"""The registry of sessions: which agents are connected, and which of them a change is sent to.
 
 Owned by the dispatcher, which makes the sessions.
 """

@@ -1,4 +1,4 @@
-"""Decides what carries the sessions of a swarm, and moves agents when that changes.
+"""Chooses the transport of the swarm's sessions, and moves agents when that changes.
 
 Sessions are gRPC streams. In a large swarm those would keep the leader busy, so there they use the lighter
 `transports.stream`, which other managers can relay.

@@ -1,4 +1,4 @@
-"""Checks what agents send before any of it is stored.
+"""Validates what agents send before any of it is stored.
 
 Used by the dispatcher and by the collectors of logs, reports and answers. Agents are authenticated nodes
 of the cluster, but one that is broken or taken over must not be able to fill the state of all managers,

@@ -1,4 +1,4 @@
-"""What a service planner sees: the service, and each slot's tasks, sorted by their part in it."""
+"""The context in which a service is planned: the service, and the tasks of each slot by role."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When the runs of a scheduled job begin.
+"""Cron schedules: when the runs of a scheduled job begin.
 
 The service's job status says when the next one is due, so a new leader neither repeats
 nor forgets one. Called by `jobs`, which knows whether the run before has ended.

@@ -1,4 +1,4 @@
-"""How a new task takes over from the old one of its slot, while both are wanted.
+"""Replaces a slot's old task by a new one, while both are desired.
 
 The old one goes on until the new one has run for a moment. If it has to stop before the new one
 starts (`Task.takes_place_of`: the update order says so, or they cannot run at the same time), it

@@ -1,4 +1,4 @@
-"""Whether and when a task that ended is followed by another in its slot.
+"""The restart policy: whether and when a task that ended is replaced in its slot.
 
 Everything is derived from the slot's tasks in the store, so that a new leader continues the count of the old
 one. The rules are SwarmKit's (manager/orchestrator/restart), with two exceptions: if a task loses its node,

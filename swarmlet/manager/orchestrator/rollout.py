@@ -1,4 +1,5 @@
-"""Updates: which slots get the new revision, in what order, and when to stop doing so.
+"""Rolling updates: which slots get the new revision, in what order, and when failures cause a pause or a
+rollback.
 
 Called by the service planners with all slots of a service. Nothing is kept between two
 calls: which tasks are being replaced, since when, and which failed is read from the tasks

@@ -1,5 +1,4 @@
-"""One slot of a service: which of its tasks counts, what replaces one that ended or has
-to leave its node, when a task that was prepared ahead may run.
+"""Plans one slot of a service: its current task, and the replacement of one that ended or must move.
 
 A slot is a number (replicated) or a node (global). It has at most one task that is
 wanted up, or two while a new one takes over from the old (`replacement`). Called by

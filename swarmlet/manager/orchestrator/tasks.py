@@ -1,5 +1,4 @@
-"""What orchestrators know of single tasks: where they are, what revision they are of,
-when things happened to them; and the edits with which they change them.
+"""Queries and edits of single tasks, shared by the orchestrators.
 
 Pure functions of the view, and edits that check again what they rely on.
 """

@@ -1,4 +1,4 @@
-"""Which back end balances service addresses on this node. Asked once, when the node sets up its networks."""
+"""Chooses this node's balancer, IPVS or nftables, once when the node sets up its networks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The balancer on IPVS: one service per virtual IP, which packets find by their firewall mark.
+"""Programs VIPs into IPVS: one service per virtual IP, which packets find by their firewall mark.
 
     a set of the virtual IPs   with the mark of each, which is the address itself; 0 without a backend
     mangle OUTPUT  packets for one of them get its mark

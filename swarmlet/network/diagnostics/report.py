@@ -1,4 +1,4 @@
-"""One node's report on its networks: what was wrong in its kernel, and what its containers can reach.
+"""One node's diagnostic report: drift in its kernel, and what its containers can reach.
 
 First the kernel is compared with the managers' endpoint table, and repaired. Then the containers probe each
 other, so what still fails has another cause. The managers, which have the reports of all nodes, draw the

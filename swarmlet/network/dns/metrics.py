@@ -1,4 +1,4 @@
-"""Counts what became of queries, for metrics."""
+"""Counts DNS queries by outcome, for metrics."""
 
 from __future__ import annotations
 

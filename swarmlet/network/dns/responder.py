@@ -1,4 +1,4 @@
-"""From a DNS packet to its answer, without a socket (RFC 1035, EDNS sizes of RFC 6891).
+"""Builds the response to a DNS query, without a socket (RFC 1035, EDNS sizes of RFC 6891).
 
 Answers are authoritative about names of the cluster's networks. All others are left to an upstream resolver.
 """

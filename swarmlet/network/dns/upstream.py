@@ -1,4 +1,4 @@
-"""Asks the node's own resolvers about names that no cluster network has.
+"""Forwards queries for names outside of the cluster's networks to the node's own resolvers.
 
 Every query has its own socket and a random id, so that an answer cannot be forged without seeing the query.
 The number of open queries is bounded: in a flood, callers answer with SERVFAIL instead of using up memory.

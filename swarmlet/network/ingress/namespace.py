@@ -1,4 +1,4 @@
-"""Where published ports are balanced: the node's ingress namespace and the link to it.
+"""The node's ingress namespace, in which published ports are balanced, and the link to it.
 
     host                         ingress namespace
     swi-XXXXXXXX  ---- veth ---- host0      169.254.74.0/30

@@ -1,4 +1,4 @@
-"""The way back to clients whose own address a task sees (source=preserve).
+"""Policy routing for replies to clients whose source address is preserved (source=preserve).
 
 Works in the task's namespace: an answer goes back to the node whose ingress the connection came through,
 wherever the task's default route leads.

@@ -1,4 +1,4 @@
-"""Netlink through pyroute2, with refusals as BalancerFailed."""
+"""Translates pyroute2's netlink errors into BalancerFailed."""
 
 from __future__ import annotations
 

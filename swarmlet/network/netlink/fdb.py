@@ -1,4 +1,4 @@
-"""Forwarding entries, neighbours and addresses, as values and as changes.
+"""FDB entries, neighbours and addresses, as values and as changes.
 
 MAC and IP addresses are packed bytes here, since a network has thousands. This module sends nothing but dump
 requests.

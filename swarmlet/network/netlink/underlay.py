@@ -1,4 +1,4 @@
-"""How large packets the underlay carries, by its own routes. Blocking; changes nothing."""
+"""Reads the underlay's MTU from its routes. Blocking; changes nothing."""
 
 from __future__ import annotations
 

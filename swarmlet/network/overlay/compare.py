@@ -1,4 +1,4 @@
-"""Compares one overlay as intended with the actual one. Pure: values in, repair steps out.
+"""Compares an overlay's desired state with the actual one, and returns the steps to repair it. Pure.
 
 Each step has a text for users and the change for the kernel, so that diagnosis and repair cannot differ.
 """

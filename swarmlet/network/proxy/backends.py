@@ -1,4 +1,4 @@
-"""Which published port leads to which tasks, and the connections that they hold.
+"""The backends of each published port, and their open connections.
 
 `BackendPool` chooses round robin among the active ones. There are no health checks: the endpoint table says
 which backends exist. One that does not answer a connection is tried last for a moment.

@@ -1,4 +1,4 @@
-"""`system repair`: the ways out for a manager whose log is damaged, or contradicts the other managers'.
+"""`system repair`: recovers a manager whose log is damaged or has diverged from the others'.
 
 Offline, like `state.check`. Nothing is deleted: the files as they were stay in the state directory.
 """

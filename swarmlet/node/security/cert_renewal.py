@@ -1,4 +1,4 @@
-"""This node's identity over time: renewed before it expires, and when the cluster's root changes.
+"""Renews this node's certificate before it expires, and when the cluster's root CA changes.
 
 `SwarmNode` makes one keeper, runs it, and passes on what the leader says at the start of a session
 and whenever it changes. Code that needs the identity asks the keeper for the present one; open

@@ -1,4 +1,4 @@
-"""Whether a caller still has the role that its certificate states.
+"""Checks that a peer still has the role that its certificate states.
 
 Judged by this manager's state, which may be outdated: a caller newer than that state is never
 refused. `transport.authorization` refuses and ends calls; `PeerGuard` filters what managers send to raft.

@@ -1,4 +1,4 @@
-"""`system check`: is a state directory whole? Looks at everything, changes nothing.
+"""`system check`: verifies the integrity of a state directory without changing it.
 
 Offline: the directory's lock is held meanwhile. Each finding is one line for the
 user: "ok", "note" (worth knowing, no damage) or "error".

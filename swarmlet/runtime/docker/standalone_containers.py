@@ -1,4 +1,4 @@
-"""Standalone containers: containers on the cluster's networks that no task made ("docker run --network").
+"""Standalone containers: those on the cluster's networks that belong to no task ("docker run --network").
 
 Called by the node, through the docker runtime. The engine has each network that standalone containers may
 join for as long as the node knows that network, and assigns addresses from the node's share of it. The

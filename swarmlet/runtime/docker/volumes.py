@@ -1,4 +1,4 @@
-"""A task's named volumes have the options that its spec asks for, or the task is rejected.
+"""Checks that a task's named volumes have the options in its spec, and rejects the task otherwise.
 
 The engine creates a missing volume with a container, but uses an existing one whatever its options are.
 """

@@ -1,4 +1,4 @@
-"""Ports, mounts, networks, secrets, configs, ulimits: the flags whose value is a small language.
+"""Parsers of flags with structured values: ports, mounts, networks, secrets, configs and ulimits.
 
 Each parser takes one flag's text and gives the message that goes into the spec; it
 raises ValueError with Docker's words. Names of networks, secrets and configs are left

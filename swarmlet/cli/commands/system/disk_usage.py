@@ -1,4 +1,4 @@
-"""What takes space: `system df`, `system prune` and `network prune`, on every node."""
+"""Disk usage on every node: `system df`, `system prune` and `network prune`."""
 
 from __future__ import annotations
 

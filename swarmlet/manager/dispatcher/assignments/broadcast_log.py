@@ -1,4 +1,4 @@
-"""News for all nodes: made into a message and serialised once for all of them.
+"""A log of deltas that are broadcast to all nodes; each message is built and serialized once.
 
 Used for the endpoint table and the nodes' addresses. The results are parts of a ManagerMessage: in protobuf,
 serialised parts that are joined are one message.

@@ -1,4 +1,4 @@
-"""What nodes are told of a service: computed from the stored objects, for the endpoint table."""
+"""Computes a service's entry in the endpoint table from the stored objects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an agent is told of networks, the nodes on them, and the services there.
+"""An agent's network assignments: its networks, the nodes on them, and the services there.
 
 One per session, which uses it to make its messages. Changes that all nodes are told of are kept by the
 endpoint table and `NodeAddresses`; this only remembers up to which revision the agent has them.

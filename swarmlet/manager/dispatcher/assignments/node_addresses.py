@@ -1,4 +1,4 @@
-"""Where nodes receive each other's packets: told to all that have the cluster's networks in their kernel."""
+"""The nodes' data path addresses, sent to every node that has overlay networks."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Standalone containers in the endpoint table: containers on attachable networks that do not belong to a
-task.
+"""Standalone containers in the endpoint table: those on attachable networks that belong to no task.
 
 Used by the dispatcher. Each has an entry of its own, like a service with one endpoint and no virtual IP. A
 node's standalone containers count only if their addresses are in the node's own share, so no node can take
