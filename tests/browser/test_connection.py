@@ -268,6 +268,8 @@ async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_i
         async with visiting(browser, pages) as page:
             await check_cookie_of("ann, operator")
 
+            # The first state adds a line below the button, which moves it.
+            await page.sees("All is well")
             await page.click("Log out")
             await page.click("Or use an access token")
             await page.write("joes-token")
