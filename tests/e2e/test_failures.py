@@ -78,7 +78,7 @@ def test_without_a_majority_nothing_is_acknowledged_and_tasks_run_on(lab: Comman
         "--timeout", "3s", "service", "create", "-d", "x", "true", node="manager1", fails=True
     )
 
-    assert output.strip()
+    assert "does not have a leader" in output
     assert survivor and _sleepers(here, "manager1") == survivor
     lab.lab("start", "manager2")
     lab.until(lambda: any(node["leader"] for node in lab.status().values()), "a leader again")

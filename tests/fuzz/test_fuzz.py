@@ -36,7 +36,7 @@ def test_no_input_does_harm(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_it_begins_with_is_taken(name: str) -> None:
+def test_target_accepts_its_own_seeds(name: str) -> None:
     with made(name) as target:
         session = Session(target)
         seeds = target.seeds()

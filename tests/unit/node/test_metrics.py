@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import cast
 
 import aiohttp
+import psutil
 import pytest
 
 from swarmlet import __version__
@@ -88,8 +89,10 @@ async def test_a_locked_manager_says_what_it_waits_for(address: str) -> None:
 
 
 async def test_nothing_is_served_unless_asked_for() -> None:
+    before = set(psutil.Process().net_connections())
+
     async with serving_metrics("", Shown()):
-        pass
+        assert set(psutil.Process().net_connections()) <= before
 
 
 @pytest.mark.parametrize(

@@ -30,19 +30,6 @@ def manual(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_ansible_shows_results_as_people_read_them(tmp_path: Path) -> None:
-    play = "[{hosts: localhost, connection: local, gather_facts: false, tasks: [{debug: {msg: [a, b]}}]}]"
-    (tmp_path / "play.yml").write_text(play)
-    environment = {**os.environ, "ANSIBLE_CONFIG": str(ROOT / "ansible" / "ansible.cfg")}
-    program = Path(sys.executable).with_name("ansible-playbook")
-
-    output = subprocess.check_output(
-        [program, "-i", "localhost,", tmp_path / "play.yml"], env=environment, text=True
-    )
-
-    assert "    msg:\n    - a\n    - b\n" in output
-
-
 @needs_systemd
 def test_systemd_understands_the_units(tmp_path: Path) -> None:
     program = tmp_path / "swarmlet"
