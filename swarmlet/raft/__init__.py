@@ -1,4 +1,4 @@
-"""Consensus between managers: Raft, built on PySyncObj's engine, with a durable log and corrected defects.
+"""Consensus between managers: Raft on PySyncObj's state, with a protocol and a durable log of our own.
 
 A replicated log of opaque byte strings. Nothing outside imports pysyncobj; nothing in here knows what the
 bytes mean. `consensus` is the interface for other packages.

@@ -1,5 +1,5 @@
 """How a task runs on a node: one interface (`base`), two ways (`docker`, `process`).
 
-Called by the agent only. A runtime never talks to a manager and knows nothing of
-services, slots or other nodes beyond what is written in a task.
+The agent runs tasks with it; the Engine API and the lab use its client of the engine. A runtime never
+talks to a manager and knows nothing of services, slots or other nodes beyond what is in a task.
 """
