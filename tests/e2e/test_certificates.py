@@ -23,6 +23,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.v1 import ca_pb2_grpc
 from swarmlet.ca.identity import FILE_NAME, Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
+from swarmlet.control.grpc import call
 from swarmlet.lab import cluster, example
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
@@ -235,7 +236,7 @@ def test_a_removed_node_is_shut_out_at_once_and_told_why(served: Commands) -> No
     async def renewal(address: str) -> None:
         async with channel(address, old, target=MANAGER_NAME) as made:
             request = pb.RenewCertificateRequest(csr_pem=new_key_and_csr()[1])
-            await told(ca_pb2_grpc.CertificatesStub(made).Renew(request, timeout=10))
+            await call(ca_pb2_grpc.CertificatesStub(made).Renew, request, timeout=10)
 
     served.until(lambda: asyncio.run(reason()) != "", "the node told")
     assert f"node {node_id} was removed from the swarm" in asyncio.run(reason())
