@@ -65,9 +65,14 @@ function Theme() {
     <option value="system">System theme</option><option value="light">Light</option><option value="dark">Dark</option></select></label>`;
 }
 
-function logOut() {
+async function logOut() {
   pass.value = "";
-  ask("/api/logout", {}).finally(forgetKey).finally(logIn);
+  await ask("/api/logout", {}).finally(() => {
+    // A new one may have come meanwhile.
+    pass.value = "";
+    forgetKey();
+    logIn();
+  });
 }
 
 function Nav({ at }) {
