@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import from_code
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.api.wire import STALE_METADATA
-from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed
+from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 
 CALLS_MAX = 64
 """Of one client at a time; more wait."""
@@ -95,7 +95,8 @@ class _ThreadedChannel:
                 try:
                     return await self._run(partial(blocking, request, **options))
                 except CallFailed as error:
-                    if not error.details().startswith("failed to connect") or time.monotonic() > deadline:
+                    # A daemon that was just killed listens a moment longer, then resets the connection.
+                    if error.code() is not StatusCode.UNAVAILABLE or time.monotonic() > deadline:
                         raise
                 await asyncio.sleep(RETRY_SECONDS)
 
