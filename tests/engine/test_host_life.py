@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -90,7 +91,7 @@ def stop_engine(lab: Commands) -> None:
 
 
 def stop_daemon(lab: Commands) -> None:
-    stop(lab, "$(ps -o pid=,args= --ppid 1 | awk '/ daemon --state-dir/ {print $1}')")
+    asyncio.run(cluster.Lab.load(lab.directory).stop_daemon(NODE))
 
 
 @contextmanager
