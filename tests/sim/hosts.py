@@ -218,6 +218,7 @@ class SimManager(Manager):
             },
         )
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
+        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng)
         self._control = Control(
             self.store,
             now=host.now,
@@ -225,7 +226,7 @@ class SimManager(Manager):
             consensus=self.raft,
             log_source=self._broker,
             report_source=ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng),
-            agents=AgentRpc(self.dispatcher.sessions, rng=rng),
+            agents=self._calls,
             token_rng=rng,
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)
