@@ -1,6 +1,7 @@
 """`volume move` between two hosts, beside `tar | nc | tar` between the same two.
 
-The leader is a third host. Both ways end with the data on the target's disk.
+The leader is a third host. Both ways end with the data on the target's disk. Needs Debian's
+`netcat-openbsd`: busybox's nc is too slow to be a fair peer.
 """
 
 from __future__ import annotations
@@ -39,11 +40,13 @@ async def new_volume(lab: Lab, node: str, name: str) -> Path:
 async def piped_seconds(lab: Lab, directory: Path) -> float:
     copy = await new_volume(lab, TARGET, "piped")
     receiving = asyncio.create_task(
-        shell(lab, TARGET, f"busybox nc -l -p {PORT} -e tar -x -C {copy}; sync -f {copy}")
+        shell(lab, TARGET, f"nc.openbsd -d -l {PORT} | tar -x -C {copy}; sync -f {copy}")
     )
     await shell(lab, TARGET, f"until ss -Hltn sport = {PORT} | grep -q .; do sleep 0.05; done")
     began = monotonic()
-    await shell(lab, SOURCE, f"tar -c -C {directory} . | busybox nc {lab.layout.node(TARGET).address} {PORT}")
+    await shell(
+        lab, SOURCE, f"tar -c -C {directory} . | nc.openbsd -N {lab.layout.node(TARGET).address} {PORT}"
+    )
     await receiving
     seconds = monotonic() - began
     await shell(lab, TARGET, f"docker volume rm piped; sync -f {directory}")
