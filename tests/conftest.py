@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from pathlib import Path
 
@@ -32,6 +33,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for name in unasked:
             if item.get_closest_marker(name):
                 item.add_marker(pytest.mark.skip(reason=f"only with -m {name}"))
+        if item.get_closest_marker("root") and os.geteuid() != 0:
+            item.add_marker(pytest.mark.skip(reason="needs root"))
         # Measuring coverage takes half of a test's time again, so other tests are spared it, as are those of
         # hundreds of examples: ordinary ones beside them cover the same.
         is_covering = any(item.path.is_relative_to(UNIT / name) for name in COVERING)
