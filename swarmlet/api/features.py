@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -26,9 +26,13 @@ node's description says which level its version knows.
 
 1: the first that there is; it asks for nothing that versions before it do not do.
 2: volume claims; networks with the drivers of plugins.
+3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
+DEPLOYMENTS_LEVEL = 3
+ROUTES_LEVEL = 3
+NETWORK_OPTIONS_LEVEL = 3
 
 
 class VersionTooOld(FailedPrecondition):
