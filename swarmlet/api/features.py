@@ -46,3 +46,12 @@ def require_level(used: int, known: int = FEATURE_LEVEL) -> None:
             f"the state of the swarm has feature level {used}, and the version of Swarmlet on this node "
             f"knows none above {known}: install a newer one here"
         )
+
+
+def require_feature(what: str, needed: int, level: int) -> None:
+    """Raises FailedPrecondition while the swarm's `level` is below the one that `what` needs."""
+    if level < needed:
+        raise FailedPrecondition(
+            f"{what} needs feature level {needed}, and the swarm has {level}: "
+            'upgrade all managers first; "swarmlet node ls" shows their versions'
+        )

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import NAME, SHARED, VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.control import filters
@@ -126,11 +126,7 @@ def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) 
 
 def require_claims(view: Tables) -> None:
     """Raises FailedPrecondition while a manager could not store a claim."""
-    if view.feature_level < VOLUME_CLAIMS_LEVEL:
-        raise FailedPrecondition(
-            f"pinning volumes needs feature level {VOLUME_CLAIMS_LEVEL}, and the swarm has "
-            f'{view.feature_level}: upgrade all managers first; "swarmlet node ls" shows their versions'
-        )
+    require_feature("pinning volumes", VOLUME_CLAIMS_LEVEL, view.feature_level)
 
 
 def unpinned_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
