@@ -35,6 +35,7 @@ nav:
       - Jobs: jobs.md
       - Secrets and configs: secrets.md
       - Stacks: stacks.md
+      - Deployments: deployments.md
   - Network:
       - Networks and ports: network.md
       - Following a packet: packets.md
