@@ -21,6 +21,7 @@ from swarmlet.ca.root import CERT_EXPIRY_MIN
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader
 from swarmlet.raft.consensus import Consensus
+from swarmlet.store.certificates import hide_keys
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T
 
@@ -106,6 +107,7 @@ class ControlBase(ControlInterface):
                 value.ClearField("root_ca")
                 value.ClearField("unlock_key")
                 value.ClearField("overlay_keys")
+                value.ClearField("acme_account")
                 value.ClearField("access_tokens")
                 # The certificate is removed with its key: otherwise, writing back the spec would ask for a
                 # root without a key.
@@ -115,6 +117,8 @@ class ControlBase(ControlInterface):
             case pb.Secret():
                 if value.spec.data:
                     value.spec.ClearField("data")
+            case pb.Certificate():
+                hide_keys(value)
             case pb.Network():
                 value.ClearField("next_places")
             case pb.Node():

@@ -34,20 +34,22 @@ def is_event(change: Change) -> bool:
         return False
     if isinstance(change.current, pb.Task):
         return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
+    if isinstance(change.current, pb.Certificate):
+        return change.differs(lambda certificate: certificate.issued.fingerprint)
     if isinstance(change.current, pb.VolumeClaim) and new is None and change.current.spec.released:
         return False
     return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec
 
 
 def without_data(change: Change) -> Change:
-    """The change without the data of secrets and configs, which must not stay in memory."""
-    if not isinstance(change.current, (pb.Secret, pb.Config)):
+    """The change without the data of secrets, configs and certificates, which must not stay in memory."""
+    if not isinstance(change.current, (pb.Secret, pb.Config, pb.Certificate)):
         return change
     return replace(change, old=_nameplate(change.old), new=_nameplate(change.new))
 
 
 def _nameplate(value: StoredObject | None) -> StoredObject | None:
-    if not isinstance(value, (pb.Secret, pb.Config)):
+    if not isinstance(value, (pb.Secret, pb.Config, pb.Certificate)):
         return None
     plate = type(value)(id=value.id)
     plate.spec.name = value.spec.name

@@ -37,6 +37,8 @@ async def update(request: web.Request) -> web.Response:
     requested.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
     if current.HasField("image_cleanup") and not requested.spec.HasField("image_cleanup"):
         requested.spec.image_cleanup.CopyFrom(current.image_cleanup)
+    if current.HasField("acme") and not requested.spec.HasField("acme"):
+        requested.spec.acme.CopyFrom(current.acme)
     await control.update_cluster(requested)
     return done()
 

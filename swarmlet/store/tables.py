@@ -17,9 +17,28 @@ from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import is_moving, volume_names
 
 StoredObject = (
-    pb.Cluster | pb.Node | pb.Service | pb.Task | pb.Network | pb.Secret | pb.Config | pb.VolumeClaim
+    pb.Cluster
+    | pb.Node
+    | pb.Service
+    | pb.Task
+    | pb.Network
+    | pb.Secret
+    | pb.Config
+    | pb.Certificate
+    | pb.VolumeClaim
 )
-T = TypeVar("T", pb.Cluster, pb.Node, pb.Service, pb.Task, pb.Network, pb.Secret, pb.Config, pb.VolumeClaim)
+T = TypeVar(
+    "T",
+    pb.Cluster,
+    pb.Node,
+    pb.Service,
+    pb.Task,
+    pb.Network,
+    pb.Secret,
+    pb.Config,
+    pb.Certificate,
+    pb.VolumeClaim,
+)
 
 IndexKeys = Callable[[T], Iterable[object]]
 
@@ -249,6 +268,11 @@ class Tables:
             pb.Config,
             unique_name=lambda c: "" if c.replaced_by else c.spec.name,
             indexes={"name": lambda c: [c.spec.name]},
+        )
+        self.certificates = Table(
+            pb.Certificate,
+            unique_name=lambda c: c.spec.name,
+            indexes={"covers": lambda c: c.issued.names},
         )
         self.volume_claims = Table(
             pb.VolumeClaim,

@@ -1220,6 +1220,183 @@ class RemoveSecretResponse(_message.Message):
 Global___RemoveSecretResponse: _TypeAlias = RemoveSecretResponse  # noqa: Y015
 
 @_typing.final
+class ListCertificatesRequest(_message.Message):
+    """Without their keys, which no read gives."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCertificatesRequest: _TypeAlias = ListCertificatesRequest  # noqa: Y015
+
+@_typing.final
+class ListCertificatesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Certificate]: ...
+    def __init__(
+        self,
+        *,
+        certificates: _abc.Iterable[_objects_pb2.Certificate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCertificatesResponse: _TypeAlias = ListCertificatesResponse  # noqa: Y015
+
+@_typing.final
+class AddCertificateRequest(_message.Message):
+    """Takes the place of the certificate with the same name, if there is one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    PEM_FIELD_NUMBER: _builtins.int
+    SIGN_NAME_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    pem: _builtins.bytes
+    """PEM: a user's certificate, its chain and its key, in any order."""
+    sign_name: _builtins.str
+    """In place of that: the name that the swarm's root is to sign a certificate for."""
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        pem: _builtins.bytes = ...,
+        sign_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "pem", b"pem", "sign_name", b"sign_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddCertificateRequest: _TypeAlias = AddCertificateRequest  # noqa: Y015
+
+@_typing.final
+class AddCertificateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    @_builtins.property
+    def certificate(self) -> _objects_pb2.Certificate: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        certificate: _objects_pb2.Certificate | None = ...,
+        index: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "index", b"index", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddCertificateResponse: _TypeAlias = AddCertificateResponse  # noqa: Y015
+
+@_typing.final
+class RenewRouteCertificateRequest(_message.Message):
+    """Now, whatever its age and earlier failures."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "operation_id", b"operation_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewRouteCertificateRequest: _TypeAlias = RenewRouteCertificateRequest  # noqa: Y015
+
+@_typing.final
+class RenewRouteCertificateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewRouteCertificateResponse: _TypeAlias = RenewRouteCertificateResponse  # noqa: Y015
+
+@_typing.final
+class RemoveCertificateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "operation_id", b"operation_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveCertificateRequest: _TypeAlias = RemoveCertificateRequest  # noqa: Y015
+
+@_typing.final
+class RemoveCertificateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveCertificateResponse: _TypeAlias = RemoveCertificateResponse  # noqa: Y015
+
+@_typing.final
 class ListNetworksRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2517,6 +2694,7 @@ class SwarmInitRequest(_message.Message):
     SUBNET_SIZE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     LISTEN_ADDR_FIELD_NUMBER: _builtins.int
+    ACME_FIELD_NUMBER: _builtins.int
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     force_new_cluster: _builtins.bool
@@ -2540,6 +2718,8 @@ class SwarmInitRequest(_message.Message):
     def default_addr_pool(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Where networks get their subnets from; none: the default."""
 
+    @_builtins.property
+    def acme(self) -> _specs_pb2.ACMEConfig: ...
     def __init__(
         self,
         *,
@@ -2558,10 +2738,11 @@ class SwarmInitRequest(_message.Message):
         subnet_size: _builtins.int = ...,
         data_path_port: _builtins.int = ...,
         listen_addr: _builtins.str = ...,
+        acme: _specs_pb2.ACMEConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "auto_lock", b"auto_lock", "availability", b"availability", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "auto_lock", b"auto_lock", "availability", b"availability", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auto_lock: _TypeAlias = _typing.Literal["auto_lock"]  # noqa: Y015
     _WhichOneofArgType__auto_lock: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock"]  # noqa: Y015

@@ -147,6 +147,25 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 800
 TASK_STATE_ORPHANED: TaskState.ValueType  # 832
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
+class _CertificateSource:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CertificateSourceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CertificateSource.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CERTIFICATE_SOURCE_ACME: _CertificateSource.ValueType  # 0
+    CERTIFICATE_SOURCE_SWARM: _CertificateSource.ValueType  # 1
+    """Signed by the swarm's root."""
+    CERTIFICATE_SOURCE_USER: _CertificateSource.ValueType  # 2
+
+class CertificateSource(_CertificateSource, metaclass=_CertificateSourceEnumTypeWrapper): ...
+
+CERTIFICATE_SOURCE_ACME: CertificateSource.ValueType  # 0
+CERTIFICATE_SOURCE_SWARM: CertificateSource.ValueType  # 1
+"""Signed by the swarm's root."""
+CERTIFICATE_SOURCE_USER: CertificateSource.ValueType  # 2
+Global___CertificateSource: _TypeAlias = CertificateSource  # noqa: Y015
+
 class _VolumeMoveState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -375,6 +394,7 @@ class Cluster(_message.Message):
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     INGRESS_REMOVED_FIELD_NUMBER: _builtins.int
     OVERLAY_KEYS_FIELD_NUMBER: _builtins.int
+    ACME_ACCOUNT_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ACCESS_TOKENS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -416,6 +436,10 @@ class Cluster(_message.Message):
         """
 
     @_builtins.property
+    def acme_account(self) -> Global___ACMEAccount:
+        """Made for the first name that needs it. Never told to users."""
+
+    @_builtins.property
     def access_tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]:
         """Known to managers alone."""
 
@@ -438,12 +462,13 @@ class Cluster(_message.Message):
         unlock_key: _builtins.bytes = ...,
         ingress_removed: _builtins.bool = ...,
         overlay_keys: Global___OverlayKeys | None = ...,
+        acme_account: Global___ACMEAccount | None = ...,
         feature_level: _builtins.int = ...,
         access_tokens: _abc.Iterable[Global___AccessToken] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1659,6 +1684,264 @@ class Config(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Config: _TypeAlias = Config  # noqa: Y015
+
+@_typing.final
+class ACMEAccount(_message.Message):
+    """---- certificates of routes ----------------------------------------------
+
+    One key for every authority, for as long as the swarm lives.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_PEM_FIELD_NUMBER: _builtins.int
+    THUMBPRINT_FIELD_NUMBER: _builtins.int
+    BACKOFF_DIRECTORY_URL_FIELD_NUMBER: _builtins.int
+    BACKOFF_UNTIL_FIELD_NUMBER: _builtins.int
+    BACKOFF_REASON_FIELD_NUMBER: _builtins.int
+    key_pem: _builtins.bytes
+    thumbprint: _builtins.str
+    """No secret: nodes answer the challenge TOKEN with TOKEN.THUMBPRINT."""
+    backoff_directory_url: _builtins.str
+    """The authority with this directory wants no request at all before that time."""
+    backoff_reason: _builtins.str
+    @_builtins.property
+    def backoff_until(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        key_pem: _builtins.bytes = ...,
+        thumbprint: _builtins.str = ...,
+        backoff_directory_url: _builtins.str = ...,
+        backoff_until: _timestamp_pb2.Timestamp | None = ...,
+        backoff_reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backoff_until", b"backoff_until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backoff_directory_url", b"backoff_directory_url", "backoff_reason", b"backoff_reason", "backoff_until", b"backoff_until", "key_pem", b"key_pem", "thumbprint", b"thumbprint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ACMEAccount: _TypeAlias = ACMEAccount  # noqa: Y015
+
+@_typing.final
+class CertificateSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    AUTOMATIC_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Unique: the first of its names. It may be a wildcard."""
+    source: Global___CertificateSource.ValueType
+    automatic: _builtins.bool
+    """The leader has made it for a route, and removes it some time after that. Others were asked for by users."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        source: Global___CertificateSource.ValueType = ...,
+        automatic: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "name", b"name", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateSpec: _TypeAlias = CertificateSpec  # noqa: Y015
+
+@_typing.final
+class IssuedCertificate(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    ISSUER_FIELD_NUMBER: _builtins.int
+    NOT_BEFORE_FIELD_NUMBER: _builtins.int
+    NOT_AFTER_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    CHAIN_PEM_FIELD_NUMBER: _builtins.int
+    KEY_PEM_FIELD_NUMBER: _builtins.int
+    SIGNER_FIELD_NUMBER: _builtins.int
+    issuer: _builtins.str
+    fingerprint: _builtins.str
+    """SHA-256 of the leaf, in hexadecimal."""
+    chain_pem: _builtins.str
+    """The leaf first."""
+    key_pem: _builtins.bytes
+    """Told to nodes that serve routes, and never to users."""
+    signer: _builtins.str
+    """Who has signed it: the directory's URL, or the digest of the swarm's root. Empty for users' own."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Lower case; wildcards begin with "*."."""
+
+    @_builtins.property
+    def not_before(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def not_after(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        issuer: _builtins.str = ...,
+        not_before: _timestamp_pb2.Timestamp | None = ...,
+        not_after: _timestamp_pb2.Timestamp | None = ...,
+        fingerprint: _builtins.str = ...,
+        chain_pem: _builtins.str = ...,
+        key_pem: _builtins.bytes = ...,
+        signer: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["not_after", b"not_after", "not_before", b"not_before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_pem", b"chain_pem", "fingerprint", b"fingerprint", "issuer", b"issuer", "key_pem", b"key_pem", "names", b"names", "not_after", b"not_after", "not_before", b"not_before", "signer", b"signer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IssuedCertificate: _TypeAlias = IssuedCertificate  # noqa: Y015
+
+@_typing.final
+class CertificateOrder(_message.Message):
+    """Stored before the authority is asked, so that another leader can resume it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIRECTORY_URL_FIELD_NUMBER: _builtins.int
+    KEY_PEM_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    directory_url: _builtins.str
+    key_pem: _builtins.bytes
+    url: _builtins.str
+    """Empty until the authority has answered."""
+    def __init__(
+        self,
+        *,
+        directory_url: _builtins.str = ...,
+        key_pem: _builtins.bytes = ...,
+        url: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_url", b"directory_url", "key_pem", b"key_pem", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateOrder: _TypeAlias = CertificateOrder  # noqa: Y015
+
+@_typing.final
+class CertificateFailure(_message.Message):
+    """Why the last attempt to get a certificate has failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    RETRY_AT_FIELD_NUMBER: _builtins.int
+    RATE_LIMITED_FIELD_NUMBER: _builtins.int
+    DIRECTORY_URL_FIELD_NUMBER: _builtins.int
+    SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
+    CHECK_RESULT_FIELD_NUMBER: _builtins.int
+    message: _builtins.str
+    count: _builtins.int
+    """In a row."""
+    rate_limited: _builtins.bool
+    """The authority has named that time: nothing brings it forward."""
+    directory_url: _builtins.str
+    """The settings that it has failed with: their directory, and a digest of all."""
+    settings_digest: _builtins.str
+    check_result: _builtins.str
+    """Of a failed challenge: what the check of the name had found before it."""
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def retry_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        message: _builtins.str = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        count: _builtins.int = ...,
+        retry_at: _timestamp_pb2.Timestamp | None = ...,
+        rate_limited: _builtins.bool = ...,
+        directory_url: _builtins.str = ...,
+        settings_digest: _builtins.str = ...,
+        check_result: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["retry_at", b"retry_at", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_result", b"check_result", "count", b"count", "directory_url", b"directory_url", "message", b"message", "rate_limited", b"rate_limited", "retry_at", b"retry_at", "settings_digest", b"settings_digest", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateFailure: _TypeAlias = CertificateFailure  # noqa: Y015
+
+@_typing.final
+class Certificate(_message.Message):
+    """For HTTPS on the names of routes. From feature level 3 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    UPDATED_AT_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    ISSUED_FIELD_NUMBER: _builtins.int
+    RENEW_AT_FIELD_NUMBER: _builtins.int
+    ORDER_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_FIELD_NUMBER: _builtins.int
+    UNUSED_SINCE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    unreachable: _builtins.str
+    """Why nothing is ordered: how the name does not reach the swarm."""
+    @_builtins.property
+    def version(self) -> Global___Version: ...
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def updated_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def spec(self) -> Global___CertificateSpec: ...
+    @_builtins.property
+    def issued(self) -> Global___IssuedCertificate:
+        """Absent until there is one; it stays while the next is ordered."""
+
+    @_builtins.property
+    def renew_at(self) -> _timestamp_pb2.Timestamp:
+        """Absent for users' own."""
+
+    @_builtins.property
+    def order(self) -> Global___CertificateOrder: ...
+    @_builtins.property
+    def failure(self) -> Global___CertificateFailure: ...
+    @_builtins.property
+    def unused_since(self) -> _timestamp_pb2.Timestamp:
+        """Present while it serves no route."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        version: Global___Version | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        updated_at: _timestamp_pb2.Timestamp | None = ...,
+        spec: Global___CertificateSpec | None = ...,
+        issued: Global___IssuedCertificate | None = ...,
+        renew_at: _timestamp_pb2.Timestamp | None = ...,
+        order: Global___CertificateOrder | None = ...,
+        failure: Global___CertificateFailure | None = ...,
+        unreachable: _builtins.str = ...,
+        unused_since: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "failure", b"failure", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "failure", b"failure", "id", b"id", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unreachable", b"unreachable", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
 
 @_typing.final
 class VolumeClaimSpec(_message.Message):

@@ -2339,6 +2339,44 @@ class ImageCleanup(_message.Message):
 Global___ImageCleanup: _TypeAlias = ImageCleanup  # noqa: Y015
 
 @_typing.final
+class ACMEConfig(_message.Message):
+    """The authority that certificates for the names of routes are ordered from."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EMAIL_FIELD_NUMBER: _builtins.int
+    DIRECTORY_URL_FIELD_NUMBER: _builtins.int
+    CA_CERT_FIELD_NUMBER: _builtins.int
+    RESOLVER_FIELD_NUMBER: _builtins.int
+    SKIP_CHECK_FIELD_NUMBER: _builtins.int
+    email: _builtins.str
+    """Where the authority may write to."""
+    directory_url: _builtins.str
+    """Empty: Let's Encrypt."""
+    ca_cert: _builtins.str
+    """PEM: what the directory's own HTTPS certificate is verified with; empty: the public roots."""
+    resolver: _builtins.str
+    """IP or IP:PORT of the name server that names are checked with; empty: the leader's own."""
+    skip_check: _builtins.bool
+    """Order without checking first that a name reaches the swarm."""
+    def __init__(
+        self,
+        *,
+        email: _builtins.str = ...,
+        directory_url: _builtins.str = ...,
+        ca_cert: _builtins.str = ...,
+        resolver: _builtins.str = ...,
+        skip_check: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_cert", b"ca_cert", "directory_url", b"directory_url", "email", b"email", "resolver", b"resolver", "skip_check", b"skip_check"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ACMEConfig: _TypeAlias = ACMEConfig  # noqa: Y015
+
+@_typing.final
 class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2372,6 +2410,7 @@ class ClusterSpec(_message.Message):
     ENCRYPTION_CONFIG_FIELD_NUMBER: _builtins.int
     ALLOWED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
+    ACME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -2393,6 +2432,8 @@ class ClusterSpec(_message.Message):
 
     @_builtins.property
     def image_cleanup(self) -> Global___ImageCleanup: ...
+    @_builtins.property
+    def acme(self) -> Global___ACMEConfig: ...
     def __init__(
         self,
         *,
@@ -2406,10 +2447,11 @@ class ClusterSpec(_message.Message):
         encryption_config: Global___EncryptionConfig | None = ...,
         allowed_privileges: _abc.Iterable[_builtins.str] | None = ...,
         image_cleanup: Global___ImageCleanup | None = ...,
+        acme: Global___ACMEConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,57 @@
+"""The state of a route's certificate in words, for commands and the dashboard. Needs no cryptography."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from swarmlet.api import pb
+
+EXPIRES_SOON = timedelta(days=14)
+"""Or a sixth of the lifetime, if that is less: renewals begin with a third."""
+
+
+class CertificateState(NamedTuple):
+    word: str
+    """One of STATES."""
+    detail: str
+    """Until when it is valid; empty if there is none."""
+    error: str
+    """Why it is not issued or renewed; may be long."""
+
+    def __str__(self) -> str:
+        """For a column: "valid until 2027-03-26", "pending: shop.example.com has no address in DNS"."""
+        text = f"{self.word} {self.detail}".strip()
+        return f"{text}: {self.error}" if self.error else text
+
+
+STATES = ("pending", "failed", "valid", "expiring", "expired")
+
+
+def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateState:
+    """None stands for a name that the leader has not seen yet."""
+    if certificate is None:
+        return CertificateState("pending", "", "")
+    error = certificate.unreachable or _failure(certificate)
+    if not certificate.HasField("issued"):
+        has_failed = certificate.HasField("failure") and not certificate.unreachable
+        return CertificateState("failed" if has_failed else "pending", "", error)
+    not_after = certificate.issued.not_after.ToDatetime(UTC)
+    error = error and f"not renewed: {error}"
+    if now >= not_after:
+        return CertificateState("expired", f"on {not_after:%Y-%m-%d}", error)
+    if now >= expiring_from(certificate.issued):
+        return CertificateState("expiring", f"on {not_after:%Y-%m-%d}", error)
+    return CertificateState("valid", f"until {not_after:%Y-%m-%d}", error)
+
+
+def expiring_from(issued: pb.IssuedCertificate) -> datetime:
+    not_before, not_after = issued.not_before.ToDatetime(UTC), issued.not_after.ToDatetime(UTC)
+    return not_after - min(EXPIRES_SOON, (not_after - not_before) / 6)
+
+
+def _failure(certificate: pb.Certificate) -> str:
+    if not certificate.HasField("failure"):
+        return ""
+    failure = certificate.failure
+    return f"{failure.message}; next attempt at {failure.retry_at.ToDatetime(UTC):%Y-%m-%d %H:%M} UTC"
