@@ -3,6 +3,7 @@
 from swarmlet.api.v1.ca_pb2 import *  # noqa: F403
 from swarmlet.api.v1.control_pb2 import *  # noqa: F403
 from swarmlet.api.v1.dispatcher_pb2 import *  # noqa: F403
+from swarmlet.api.v1.history_pb2 import *  # noqa: F403
 from swarmlet.api.v1.objects_pb2 import *  # noqa: F403
 from swarmlet.api.v1.operations_pb2 import *  # noqa: F403
 from swarmlet.api.v1.options_pb2 import *  # noqa: F403

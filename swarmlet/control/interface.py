@@ -146,6 +146,7 @@ class ControlInterface:
     create_service = _write(pb.CreateServiceRequest, pb.CreateServiceResponse)
     update_service = _write(pb.UpdateServiceRequest, pb.UpdateServiceResponse)
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
+    list_revisions = _read(pb.ListRevisionsRequest, pb.ListRevisionsResponse)
 
     list_tasks = _read(pb.ListTasksRequest, pb.ListTasksResponse)
     get_task = _read(pb.GetTaskRequest, pb.GetTaskResponse)
@@ -191,6 +192,7 @@ class ControlInterface:
     remove_access_token = _write(pb.RemoveAccessTokenRequest, pb.RemoveAccessTokenResponse)
 
     exec = _converse(pb.ExecRequest, pb.ExecOutput)
+    record_exec = _write(pb.RecordExecRequest, pb.RecordExecResponse)
     # `ForwardingControl` has a method of its own for this one.
     read_index = _read(pb.ReadIndexRequest, pb.ReadIndexResponse)
     """The raft index that a read must have seen; only the leader knows it."""

@@ -23,6 +23,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from swarmlet.api.v1 import dispatcher_pb2 as _dispatcher_pb2
+from swarmlet.api.v1 import history_pb2 as _history_pb2
 from swarmlet.api.v1 import objects_pb2 as _objects_pb2
 from swarmlet.api.v1 import operations_pb2 as _operations_pb2
 from swarmlet.api.v1 import specs_pb2 as _specs_pb2
@@ -562,12 +563,14 @@ class UpdateServiceRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
     version: _builtins.int
     rollback: _builtins.str
-    """"previous": put the previous spec back."""
+    """"previous": put the previous spec back. "revision": that of `revision`, with the present replicas."""
+    revision: _builtins.int
     rebalance: _builtins.bool
     """Keep the spec, and even out the service's tasks over the nodes."""
     @_builtins.property
@@ -580,11 +583,12 @@ class UpdateServiceRequest(_message.Message):
         version: _builtins.int = ...,
         spec: _specs_pb2.ServiceSpec | None = ...,
         rollback: _builtins.str = ...,
+        revision: _builtins.int = ...,
         rebalance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "rebalance", b"rebalance", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -657,6 +661,53 @@ class RemoveServiceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveServiceResponse: _TypeAlias = RemoveServiceResponse  # noqa: Y015
+
+@_typing.final
+class ListRevisionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRevisionsRequest: _TypeAlias = ListRevisionsRequest  # noqa: Y015
+
+@_typing.final
+class ListRevisionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISIONS_FIELD_NUMBER: _builtins.int
+    BASE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.ServiceRevision]:
+        """The last ten, oldest first, without registry credentials. The newest is the present spec."""
+
+    @_builtins.property
+    def base(self) -> _history_pb2.ServiceRevision:
+        """The one before them, if there was one: only to tell what the oldest has changed."""
+
+    def __init__(
+        self,
+        *,
+        revisions: _abc.Iterable[_history_pb2.ServiceRevision] | None = ...,
+        base: _history_pb2.ServiceRevision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "revisions", b"revisions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRevisionsResponse: _TypeAlias = ListRevisionsResponse  # noqa: Y015
 
 @_typing.final
 class ListTasksRequest(_message.Message):
@@ -2049,6 +2100,53 @@ class ExecRequest(_message.Message):
 Global___ExecRequest: _TypeAlias = ExecRequest  # noqa: Y015
 
 @_typing.final
+class RecordExecRequest(_message.Message):
+    """A command that a Docker client starts in a task's container through the engine: only for the audit log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    PROGRAM_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    task_id: _builtins.str
+    program: _builtins.str
+    """Empty: the client attaches to the task's own program."""
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        program: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "program", b"program", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordExecRequest: _TypeAlias = RecordExecRequest  # noqa: Y015
+
+@_typing.final
+class RecordExecResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordExecResponse: _TypeAlias = RecordExecResponse  # noqa: Y015
+
+@_typing.final
 class ServiceStatsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2149,8 +2247,11 @@ class EventsRequest(_message.Message):
     UNTIL_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
     AFTER_INDEX_FIELD_NUMBER: _builtins.int
+    RECORDED_MAX_FIELD_NUMBER: _builtins.int
     after_index: _builtins.int
     """Only what came after this index, for a reader who lost his stream."""
+    recorded_max: _builtins.int
+    """With `since`: at most about so many past events from the audit log, the newest. 0: all."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2166,10 +2267,11 @@ class EventsRequest(_message.Message):
         until: _timestamp_pb2.Timestamp | None = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
         after_index: _builtins.int = ...,
+        recorded_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "filters", b"filters", "since", b"since", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "filters", b"filters", "recorded_max", b"recorded_max", "since", b"since", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3136,7 +3238,7 @@ class OpenDashboardRequest(_message.Message):
     shell: _builtins.bool
     """Whether he may run commands in tasks."""
     name: _builtins.str
-    """Whose changes the log is to say that they are."""
+    """Whom the link's changes are recorded for. The daemon replaces it by the socket's user."""
     def __init__(
         self,
         *,

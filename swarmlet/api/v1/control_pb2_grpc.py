@@ -95,6 +95,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
                 _registered_method=True)
+        self.ListRevisions = channel.unary_unary(
+                '/swarmlet.v1.Control/ListRevisions',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/swarmlet.v1.Control/ListTasks',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
@@ -235,6 +240,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
                 _registered_method=True)
+        self.RecordExec = channel.unary_unary(
+                '/swarmlet.v1.Control/RecordExec',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecResponse.FromString,
+                _registered_method=True)
         self.ServiceStats = channel.unary_stream(
                 '/swarmlet.v1.Control/ServiceStats',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsRequest.SerializeToString,
@@ -347,6 +357,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRevisions(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -520,6 +536,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordExec(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ServiceStats(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -631,6 +653,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveService,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.SerializeToString,
+            ),
+            'ListRevisions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRevisions,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
@@ -771,6 +798,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Exec,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.SerializeToString,
+            ),
+            'RecordExec': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordExec,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecResponse.SerializeToString,
             ),
             'ServiceStats': grpc.unary_stream_rpc_method_handler(
                     servicer.ServiceStats,
@@ -1137,6 +1169,33 @@ class Control:
             '/swarmlet.v1.Control/RemoveService',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRevisions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListRevisions',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1893,6 +1952,33 @@ class Control:
             '/swarmlet.v1.Control/Exec',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordExec(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/RecordExec',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecResponse.FromString,
             options,
             channel_credentials,
             insecure,

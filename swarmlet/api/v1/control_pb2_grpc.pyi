@@ -57,6 +57,7 @@ class ControlStub:
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
+    ListRevisions: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]
     ListConfigs: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListConfigsRequest, _control_pb2.ListConfigsResponse]
@@ -85,6 +86,7 @@ class ControlStub:
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
     DiagnoseNetworks: _grpc.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]
     Exec: _grpc.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]
+    RecordExec: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]
     ServiceStats: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.EventsResponse]
     DiskUsage: _grpc.UnaryStreamMultiCallable[_control_pb2.DiskUsageRequest, _operations_pb2.NodeDiskUsage]
@@ -110,6 +112,7 @@ class ControlAsyncStub(ControlStub):
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
+    ListRevisions: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]  # type: ignore[assignment]
     ListConfigs: _aio.UnaryUnaryMultiCallable[_control_pb2.ListConfigsRequest, _control_pb2.ListConfigsResponse]  # type: ignore[assignment]
@@ -138,6 +141,7 @@ class ControlAsyncStub(ControlStub):
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
     DiagnoseNetworks: _aio.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]  # type: ignore[assignment]
     Exec: _aio.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
+    RecordExec: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]  # type: ignore[assignment]
     ServiceStats: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]  # type: ignore[assignment]
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.EventsResponse]  # type: ignore[assignment]
     DiskUsage: _aio.UnaryStreamMultiCallable[_control_pb2.DiskUsageRequest, _operations_pb2.NodeDiskUsage]  # type: ignore[assignment]
@@ -232,6 +236,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveServiceResponse, _abc.Awaitable[_control_pb2.RemoveServiceResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListRevisions(
+        self,
+        request: _control_pb2.ListRevisionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListRevisionsResponse, _abc.Awaitable[_control_pb2.ListRevisionsResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListTasks(
@@ -428,6 +439,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.ExecRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecOutput], _abc.AsyncIterator[_operations_pb2.ExecOutput]]: ...
+
+    @_abc_1.abstractmethod
+    def RecordExec(
+        self,
+        request: _control_pb2.RecordExecRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RecordExecResponse, _abc.Awaitable[_control_pb2.RecordExecResponse]]: ...
 
     @_abc_1.abstractmethod
     def ServiceStats(

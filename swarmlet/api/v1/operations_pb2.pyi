@@ -826,11 +826,40 @@ class AgentAnswer(_message.Message):
 Global___AgentAnswer: _TypeAlias = AgentAnswer  # noqa: Y015
 
 @_typing.final
-class Event(_message.Message):
+class Author(_message.Message):
     """---- events --------------------------------------------------------------
 
-    One of Docker's events, with its words.
+    Who has made a change. Set by the daemon that a call arrives at, never by the client.
     """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """See swarmlet/store/authors.py: "user", "certificate", "token", "link", "controller", ..."""
+    name: _builtins.str
+    node: _builtins.str
+    """The hostname of the manager that the call arrived at."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        name: _builtins.str = ...,
+        node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Author: _TypeAlias = Author  # noqa: Y015
+
+@_typing.final
+class Event(_message.Message):
+    """One of Docker's events, with its words."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -860,6 +889,7 @@ class Event(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     action: _builtins.str
     actor_id: _builtins.str
@@ -869,6 +899,10 @@ class Event(_message.Message):
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def author(self) -> Global___Author:
+        """Present for those in the audit log, which also have it among their attributes."""
+
     def __init__(
         self,
         *,
@@ -878,10 +912,11 @@ class Event(_message.Message):
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         time: _timestamp_pb2.Timestamp | None = ...,
         index: _builtins.int = ...,
+        author: Global___Author | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "actor_id", b"actor_id", "attributes", b"attributes", "index", b"index", "time", b"time", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "actor_id", b"actor_id", "attributes", b"attributes", "author", b"author", "index", b"index", "time", b"time", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

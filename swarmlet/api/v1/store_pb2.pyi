@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from swarmlet.api.v1 import history_pb2 as _history_pb2
 from swarmlet.api.v1 import objects_pb2 as _objects_pb2
 import builtins as _builtins
 import sys
@@ -130,22 +131,32 @@ class Transaction(_message.Message):
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     """Given by whoever asked; a transaction with an id already applied is not applied again."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreChange]: ...
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.AuditRecord]:
+        """Added to the history if the changes are applied."""
+
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.ServiceRevision]: ...
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         time: _timestamp_pb2.Timestamp | None = ...,
         changes: _abc.Iterable[Global___StoreChange] | None = ...,
+        records: _abc.Iterable[_history_pb2.AuditRecord] | None = ...,
+        revisions: _abc.Iterable[_history_pb2.ServiceRevision] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "operation_id", b"operation_id", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "operation_id", b"operation_id", "records", b"records", "revisions", b"revisions", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -179,19 +190,27 @@ class StoreSnapshot(_message.Message):
 
     OBJECTS_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreObject]: ...
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppliedOperation]: ...
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.AuditRecord]: ...
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.ServiceRevision]: ...
     def __init__(
         self,
         *,
         objects: _abc.Iterable[Global___StoreObject] | None = ...,
         operations: _abc.Iterable[Global___AppliedOperation] | None = ...,
+        records: _abc.Iterable[_history_pb2.AuditRecord] | None = ...,
+        revisions: _abc.Iterable[_history_pb2.ServiceRevision] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["objects", b"objects", "operations", b"operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["objects", b"objects", "operations", b"operations", "records", b"records", "revisions", b"revisions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,54 @@
+"""Who makes a change. Whatever is written to the store within `acting_as` is recorded with that author.
+
+    with acting_as(controller("follow-image")):
+        await control.update_service(request)
+
+It holds for the running task, and for tasks that it starts. `control.audit` sets it for the calls of
+clients, and `manager.reconcile` for each controller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from swarmlet.api import pb
+
+USER: Final = "user"
+"""Of a local socket, as the kernel reports it."""
+CERTIFICATE: Final = "certificate"
+"""Of a Docker client over TLS."""
+TOKEN: Final = "token"
+"""An access token of the dashboard."""
+LINK: Final = "link"
+"""A login link of the dashboard, named after the user who asked for it."""
+CLIENTS: Final = frozenset({USER, CERTIFICATE, TOKEN, LINK})
+NODE: Final = "node"
+"""A daemon that calls control on nobody's behalf."""
+CONTROLLER: Final = "controller"
+
+_author: ContextVar[pb.Author | None] = ContextVar("author", default=None)
+
+
+def controller(name: str) -> pb.Author:
+    return pb.Author(kind=CONTROLLER, name=name)
+
+
+@contextmanager
+def acting_as(author: pb.Author | None) -> Iterator[None]:
+    """Not around a `yield`: a generator runs in the context of whoever asks for its next value."""
+    token = _author.set(author)
+    try:
+        yield
+    finally:
+        _author.reset(token)
+
+
+def current_author() -> pb.Author:
+    """Outside `acting_as` it is the swarm itself, which for example marks nodes as down."""
+    return _author.get() or _SWARM
+
+
+_SWARM: Final = controller("swarm")
