@@ -1,0 +1,155 @@
+"""The settings in which two specs differ, by the names that `inspect` shows. Pure.
+
+Driven by the descriptors, so a new field needs nothing here. Two messages that are not equal always have a
+difference. Bytes and internal fields may be secret: only the fact that they differ is reported.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from swarmlet.api import pb
+from swarmlet.api.docker_json import to_docker
+from swarmlet.util.quantities import format_duration
+
+_ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Host", "Name")
+"""The first of these that an item of a list has identifies it; without any, its position does."""
+
+
+@dataclass(frozen=True)
+class Difference:
+    path: str
+    """Such as `TaskTemplate.ContainerSpec.Env[COLOUR]`."""
+    old: Any = None
+    """As in Docker's JSON; None if it is not set."""
+    new: Any = None
+    is_hidden: bool = False
+    """The values are left out."""
+    field: str = ""
+    """Its name in the message, which has the unit."""
+
+    def __str__(self) -> str:
+        if self.is_hidden:
+            return f"{self.path}: changed (not shown)"
+        return f"{self.path}: {self.text_of(self.old)} -> {self.text_of(self.new)}"
+
+    def text_of(self, value: Any) -> str:
+        """`old` or `new` for people, on one line."""
+        if value is None:
+            return "(none)"
+        if isinstance(value, int) and self.field.endswith("_ns"):
+            return format_duration(value)
+        if isinstance(value, int) and self.field.endswith("_bytes") and value > 0 and not value % 2**20:
+            return f"{value // 2**20}MiB"
+        if isinstance(value, int) and self.field == "nano_cpus":
+            return f"{value / 1e9:g} CPU"
+        return json.dumps(value, ensure_ascii=False)
+
+
+def differences(old: Message | None, new: Message | None) -> list[Difference]:
+    """Of two messages of one type, in the order of its fields; with None, all settings of the other."""
+    return list(_of_messages("", old, new))
+
+
+def _of_messages(path: str, old: Message | None, new: Message | None) -> Iterator[Difference]:
+    present = new if old is None else old
+    if present is None or old == new:
+        return
+    shown = [{} if message is None else to_docker(message) for message in (old, new)]
+    is_found = False
+    for field in present.DESCRIPTOR.fields:
+        before, after = _value(old, field), _value(new, field)
+        if before != after:
+            name = f"{path}.{field.json_name}" if path else field.json_name
+            for found in _of_field(name, field, before, after, *(s.get(field.json_name) for s in shown)):
+                is_found = True
+                yield found
+    if is_found:
+        return
+    if old is None or new is None:
+        yield Difference(path, None if old is None else {}, None if new is None else {})
+    else:
+        # Fields that only a newer version knows.
+        yield Difference(path or "Spec", is_hidden=True)
+
+
+def _value(message: Message | None, field: FieldDescriptor) -> Any:
+    """None if the field is not set."""
+    if message is None:
+        return None
+    value = getattr(message, field.name)
+    is_set = message.HasField(field.name) if field.has_presence else bool(value)
+    return value if is_set else None
+
+
+def _of_field(
+    path: str, field: FieldDescriptor, before: Any, after: Any, old: Any, new: Any
+) -> Iterator[Difference]:
+    """`before` and `after` are the field's values in the messages, `old` and `new` those in the JSON."""
+    kind = field.message_type
+    if field.type == FieldDescriptor.TYPE_BYTES or field.GetOptions().Extensions[pb.internal]:
+        yield Difference(path, is_hidden=True)
+    elif kind is not None and kind.GetOptions().map_entry:
+        yield from _of_items(path, old or {}, new or {})
+    elif field.is_repeated and field.name == "env":
+        yield from _of_list(path, _variables(old or ()), _variables(new or ()))
+    elif field.is_repeated and kind is not None:
+        yield from _of_list(path, _items(before or (), old or ()), _items(after or (), new or ()))
+    elif kind is not None and not isinstance(old or new, str):
+        yield from _of_messages(path, before, after)
+    else:
+        yield Difference(path, old, new, field=field.name)
+
+
+@dataclass(frozen=True)
+class _Item:
+    message: Message
+    shown: Any
+
+
+def _of_list(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
+    yield from _of_items(path, old, new)
+    before, after = [key for key in old if key in new], [key for key in new if key in old]
+    if before != after:
+        yield Difference(f"{path} (order)", before, after)
+
+
+def _of_items(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
+    for key in {**old, **new}:
+        before, after = old.get(key), new.get(key)
+        if isinstance(before, _Item) and isinstance(after, _Item) and isinstance(before.shown, dict):
+            yield from _of_messages(f"{path}[{key}]", before.message, after.message)
+        elif before != after:
+            values = (value.shown if isinstance(value, _Item) else value for value in (before, after))
+            yield Difference(f"{path}[{key}]", *values)
+
+
+def _variables(texts: Sequence[str]) -> dict[str, Any]:
+    """Values by name; True for a name without one."""
+    parts = [text.partition("=") for text in texts]
+    return _by_key([(name, value if equals else True) for name, equals, value in parts])
+
+
+def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
+    pairs = []
+    for position, (message, item) in enumerate(zip(messages, shown, strict=True)):
+        key = next((item[name] for name in _ITEM_KEYS if isinstance(item, dict) and name in item), position)
+        pairs.append((str(key), _Item(message, item)))
+    return _by_key(pairs)
+
+
+def _by_key(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+    """A key that repeats is numbered: `53`, `53 #2`."""
+    seen: Counter[str] = Counter()
+    found = {}
+    for key, value in pairs:
+        seen[key] += 1
+        found[key if seen[key] == 1 else f"{key} #{seen[key]}"] = value
+    return found
