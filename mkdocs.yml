@@ -38,6 +38,7 @@ nav:
       - Deployments: deployments.md
   - Network:
       - Networks and ports: network.md
+      - Routes and HTTPS: routes.md
       - Following a packet: packets.md
   - Operations:
       - Running a swarm: operations.md

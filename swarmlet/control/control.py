@@ -25,6 +25,7 @@ from swarmlet.control.resources.access import AccessTokens
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
+from swarmlet.control.resources.routes import Routes
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
@@ -33,7 +34,7 @@ from swarmlet.control.watch import Watches
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks, Volumes, Watches):
+class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks, Routes, Volumes, Watches):
     """The service Control on one manager; the methods are those of the rpcs."""
 
     log_source: LogSource

@@ -171,6 +171,8 @@ class ControlInterface:
         pb.DiagnoseNetworksRequest, pb.DiagnoseNetworksResponse, what="nodes' reports"
     )
 
+    list_routes = _read(pb.ListRoutesRequest, pb.ListRoutesResponse)
+
     list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
     claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
     release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
+from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import is_moving, volume_names
 
@@ -233,6 +234,9 @@ class Tables:
                 "previous_config": lambda s: _configs_of(s.previous_spec),
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
+                "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
+                "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
+                "route_host": lambda s: dict.fromkeys(route.host for route in s.spec.endpoint_spec.routes),
                 "virtual_ip_network": lambda s: [vip.network_id for vip in s.endpoint.virtual_ips],
             },
             dates_specs=True,

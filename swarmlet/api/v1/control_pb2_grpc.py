@@ -180,6 +180,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
                 _registered_method=True)
+        self.ListRoutes = channel.unary_unary(
+                '/swarmlet.v1.Control/ListRoutes',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
+                _registered_method=True)
         self.ListVolumes = channel.unary_unary(
                 '/swarmlet.v1.Control/ListVolumes',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesRequest.SerializeToString,
@@ -464,6 +469,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListRoutes(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListVolumes(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -738,6 +749,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveNetwork,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.SerializeToString,
+            ),
+            'ListRoutes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRoutes,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.SerializeToString,
             ),
             'ListVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.ListVolumes,
@@ -1628,6 +1644,33 @@ class Control:
             '/swarmlet.v1.Control/RemoveNetwork',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRoutes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListRoutes',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -74,6 +74,7 @@ class ControlStub:
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]
+    ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]
     ClaimVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]
@@ -129,6 +130,7 @@ class ControlAsyncStub(ControlStub):
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]  # type: ignore[assignment]
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]  # type: ignore[assignment]
+    ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]  # type: ignore[assignment]
     ClaimVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]  # type: ignore[assignment]
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]  # type: ignore[assignment]
@@ -355,6 +357,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNetworkResponse, _abc.Awaitable[_control_pb2.RemoveNetworkResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListRoutes(
+        self,
+        request: _control_pb2.ListRoutesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListRoutesResponse, _abc.Awaitable[_control_pb2.ListRoutesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListVolumes(

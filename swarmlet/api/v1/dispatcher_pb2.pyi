@@ -454,6 +454,26 @@ class TaskNetwork(_message.Message):
 Global___TaskNetwork: _TypeAlias = TaskNetwork  # noqa: Y015
 
 @_typing.final
+class TaskRoutes(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]: ...
+    def __init__(
+        self,
+        *,
+        routes: _abc.Iterable[_specs_pb2.Route] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskRoutes: _TypeAlias = TaskRoutes  # noqa: Y015
+
+@_typing.final
 class TaskEndpoint(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -466,6 +486,7 @@ class TaskEndpoint(_message.Message):
     HOSTNAME_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     HAS_BEGUN_FIELD_NUMBER: _builtins.int
+    OWN_ROUTES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     node_id: _builtins.str
     state: Global___EndpointState.ValueType
@@ -484,6 +505,10 @@ class TaskEndpoint(_message.Message):
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskNetwork]: ...
+    @_builtins.property
+    def own_routes(self) -> Global___TaskRoutes:
+        """The routes that the task was made with, where they are not the service's; else absent."""
+
     def __init__(
         self,
         *,
@@ -496,10 +521,11 @@ class TaskEndpoint(_message.Message):
         hostname: _builtins.str = ...,
         slot: _builtins.int = ...,
         has_begun: _builtins.bool = ...,
+        own_routes: Global___TaskRoutes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["own_routes", b"own_routes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "ports", b"ports", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "own_routes", b"own_routes", "ports", b"ports", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -553,6 +579,7 @@ class ServiceEndpoints(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     service_name: _builtins.str
     mode: _specs_pb2.EndpointMode.ValueType
@@ -566,6 +593,10 @@ class ServiceEndpoints(_message.Message):
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceNetwork]:
         """The ingress network is one of them where ports are published."""
 
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
+        """Every node is told of a service that has some. Routers reach its tasks on the ingress network."""
+
     def __init__(
         self,
         *,
@@ -576,10 +607,11 @@ class ServiceEndpoints(_message.Message):
         networks: _abc.Iterable[Global___ServiceNetwork] | None = ...,
         mode: _specs_pb2.EndpointMode.ValueType = ...,
         stack: _builtins.str = ...,
+        routes: _abc.Iterable[_specs_pb2.Route] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "mode", b"mode", "networks", b"networks", "ports", b"ports", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -646,6 +678,61 @@ class NodeAddress(_message.Message):
 Global___NodeAddress: _TypeAlias = NodeAddress  # noqa: Y015
 
 @_typing.final
+class KeyPair(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    CHAIN_PEM_FIELD_NUMBER: _builtins.int
+    KEY_PEM_FIELD_NUMBER: _builtins.int
+    fingerprint: _builtins.str
+    chain_pem: _builtins.str
+    key_pem: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        fingerprint: _builtins.str = ...,
+        chain_pem: _builtins.str = ...,
+        key_pem: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_pem", b"chain_pem", "fingerprint", b"fingerprint", "key_pem", b"key_pem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyPair: _TypeAlias = KeyPair  # noqa: Y015
+
+@_typing.final
+class RouterAssignments(_message.Message):
+    """Only for nodes that have a task of the router."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    REMOVED_FINGERPRINTS_FIELD_NUMBER: _builtins.int
+    THUMBPRINT_FIELD_NUMBER: _builtins.int
+    thumbprint: _builtins.str
+    """Of the ACME account, as it is now; empty while there is none."""
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyPair]: ...
+    @_builtins.property
+    def removed_fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        certificates: _abc.Iterable[Global___KeyPair] | None = ...,
+        removed_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
+        thumbprint: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "removed_fingerprints", b"removed_fingerprints", "thumbprint", b"thumbprint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouterAssignments: _TypeAlias = RouterAssignments  # noqa: Y015
+
+@_typing.final
 class Assignments(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -669,6 +756,7 @@ class Assignments(_message.Message):
     NODES_DIGEST_FIELD_NUMBER: _builtins.int
     KEPT_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     KEEPS_NODES_FIELD_NUMBER: _builtins.int
+    ROUTER_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     complete: _builtins.bool
     """Replaces everything; otherwise only what is named changes."""
@@ -716,6 +804,8 @@ class Assignments(_message.Message):
         else here comes on top.
         """
 
+    @_builtins.property
+    def router(self) -> Global___RouterAssignments: ...
     def __init__(
         self,
         *,
@@ -739,10 +829,11 @@ class Assignments(_message.Message):
         nodes_digest: _builtins.bytes = ...,
         kept_service_ids: _abc.Iterable[_builtins.str] | None = ...,
         keeps_nodes: _builtins.bool = ...,
+        router: Global___RouterAssignments | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["overlay_keys", b"overlay_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["overlay_keys", b"overlay_keys", "router", b"router"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_keys", b"overlay_keys", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_keys", b"overlay_keys", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1770,23 +1770,61 @@ class PortConfig(_message.Message):
 Global___PortConfig: _TypeAlias = PortConfig  # noqa: Y015
 
 @_typing.final
+class Route(_message.Message):
+    """Leads HTTPS requests for a name to the tasks of a service. From feature level 3 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    TARGET_PORT_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """Stored in lower case and ASCII."""
+    path: _builtins.str
+    """This path and all below it, without a slash at the end; empty: all paths."""
+    target_port: _builtins.int
+    """Where the tasks serve plain HTTP."""
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        path: _builtins.str = ...,
+        target_port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "path", b"path", "target_port", b"target_port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Route: _TypeAlias = Route  # noqa: Y015
+
+@_typing.final
 class EndpointSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MODE_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    IS_ROUTER_FIELD_NUMBER: _builtins.int
     mode: Global___EndpointMode.ValueType
+    is_router: _builtins.bool
+    """Of the one service that carries the traffic of routes. Only the leader sets it."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortConfig]: ...
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Route]: ...
     def __init__(
         self,
         *,
         mode: Global___EndpointMode.ValueType = ...,
         ports: _abc.Iterable[Global___PortConfig] | None = ...,
+        routes: _abc.Iterable[Global___Route] | None = ...,
+        is_router: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "ports", b"ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_router", b"is_router", "mode", b"mode", "ports", b"ports", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2377,6 +2415,34 @@ class ACMEConfig(_message.Message):
 Global___ACMEConfig: _TypeAlias = ACMEConfig  # noqa: Y015
 
 @_typing.final
+class RouterConfig(_message.Message):
+    """Of the service that carries the traffic of routes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    """Traefik 3; empty: the default of this version."""
+    @_builtins.property
+    def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Which nodes run it; empty: all that can."""
+
+    def __init__(
+        self,
+        *,
+        image: _builtins.str = ...,
+        constraints: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "image", b"image"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouterConfig: _TypeAlias = RouterConfig  # noqa: Y015
+
+@_typing.final
 class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2411,6 +2477,7 @@ class ClusterSpec(_message.Message):
     ALLOWED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
+    ROUTER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -2434,6 +2501,8 @@ class ClusterSpec(_message.Message):
     def image_cleanup(self) -> Global___ImageCleanup: ...
     @_builtins.property
     def acme(self) -> Global___ACMEConfig: ...
+    @_builtins.property
+    def router(self) -> Global___RouterConfig: ...
     def __init__(
         self,
         *,
@@ -2448,10 +2517,11 @@ class ClusterSpec(_message.Message):
         allowed_privileges: _abc.Iterable[_builtins.str] | None = ...,
         image_cleanup: Global___ImageCleanup | None = ...,
         acme: Global___ACMEConfig | None = ...,
+        router: Global___RouterConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,1 @@
+"""Routes: their syntax and targets (`spec`), and the facts about the router service (`router`)."""

@@ -1,0 +1,34 @@
+"""The router: the global service of Traefik that carries the traffic of all routes.
+
+What the leader, which makes the service, and the agents, which configure its tasks, agree on.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmlet.api import networks, pb
+from swarmlet.api.features import ROUTES_LEVEL
+
+ROUTER_NAME: Final = "swarmlet-router"
+DEFAULT_IMAGE: Final = "traefik:v3.7"
+ENTRY_POINTS: Final = {"http": 80, "https": 443}
+"""Traefik's names for the ports that the router publishes on its node."""
+AGENT_ENTRY_POINT: Final = "agent"
+AGENT_PORT: Final = 8081
+"""On the container's loopback interface: here the agent asks which configuration is in use."""
+CHALLENGE_PORT: Final = 8082
+"""On the container's loopback interface: here the agent answers ACME challenges."""
+CONFIG_DIRECTORY: Final = "/swarmlet"
+"""In the container. It is in the node's memory, and the agent writes to it."""
+
+
+def is_router(task: pb.Task) -> bool:
+    return task.endpoint.spec.is_router
+
+
+def why_no_routes(node: pb.Node) -> str:
+    """Why the node can run neither the router nor tasks with routes; empty if it can."""
+    if not networks.is_attached(node):
+        return node.description.engine.without_overlays or "its tasks are not containers"
+    return "its version of Swarmlet is too old" if node.description.feature_level < ROUTES_LEVEL else ""

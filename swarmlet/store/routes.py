@@ -1,0 +1,51 @@
+"""Questions about routes, for control, the dispatcher, the dashboard and the leader's controllers."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.routes.router import ROUTER_NAME
+from swarmlet.api.routes.spec import route_name
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import Change
+
+
+class ServiceRoute(NamedTuple):
+    route: pb.Route
+    service: pb.Service
+
+
+def all_routes(view: Tables) -> list[ServiceRoute]:
+    """By host and path."""
+    services = view.services.find("routed", True)
+    found = (ServiceRoute(route, each) for each in services for route in each.spec.endpoint_spec.routes)
+    return sorted(found, key=lambda each: (each.route.host, each.route.path))
+
+
+def routed_hosts(view: Tables) -> list[str]:
+    """The names that have a route, sorted; in lower case and ASCII."""
+    return sorted(view.services.index_keys("route_host"))
+
+
+def changes_routes(change: Change) -> bool:
+    """Whether a service has gained or lost a route."""
+    return isinstance(change.current, pb.Service) and _routes_of(change.old) != _routes_of(change.new)
+
+
+def route_conflict(view: Tables, spec: pb.ServiceSpec) -> str:
+    """Names a route of the spec that another service has; empty if there is none."""
+    for route in spec.endpoint_spec.routes:
+        for holder in view.services.find("route", route_name(route)):
+            if holder.spec.name != spec.name:
+                return f"route {route_name(route)} is already in use by service {holder.spec.name}"
+    return ""
+
+
+def router_service(view: Tables) -> pb.Service | None:
+    service = view.services.by_name(ROUTER_NAME)
+    return service if service is not None and service.spec.endpoint_spec.is_router else None
+
+
+def _routes_of(service: object) -> list[pb.Route]:
+    return list(service.spec.endpoint_spec.routes) if isinstance(service, pb.Service) else []
