@@ -584,6 +584,7 @@ class EngineDescription(_message.Message):
     OVERLAY_KEY_FIELD_NUMBER: _builtins.int
     WORN_OVERLAY_KEY_FIELD_NUMBER: _builtins.int
     SUBNETS_FIELD_NUMBER: _builtins.int
+    CONFIG_NETWORKS_FIELD_NUMBER: _builtins.int
     engine_version: _builtins.str
     runtime: _builtins.str
     """Which runtime::Runtime runs the tasks: "docker", "process" or "simulated"."""
@@ -607,6 +608,10 @@ class EngineDescription(_message.Message):
     def subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """IPv4 subnets that the host has routes to, or that networks of its engine have. New overlays avoid them."""
 
+    @_builtins.property
+    def config_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the engine's configuration-only networks."""
+
     def __init__(
         self,
         *,
@@ -620,10 +625,11 @@ class EngineDescription(_message.Message):
         overlay_key: _builtins.int = ...,
         worn_overlay_key: _builtins.int = ...,
         subnets: _abc.Iterable[_builtins.str] | None = ...,
+        config_networks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "engine_version", b"engine_version", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "config_networks", b"config_networks", "engine_version", b"engine_version", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,6 +760,86 @@ class Disk(_message.Message):
 Global___Disk: _TypeAlias = Disk  # noqa: Y015
 
 @_typing.final
+class DataPath(_message.Message):
+    """Where a node takes the packets of containers, if not at its main address."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDR_FIELD_NUMBER: _builtins.int
+    INTERFACE_FIELD_NUMBER: _builtins.int
+    addr: _builtins.str
+    """Empty until the interface has had one."""
+    interface: _builtins.str
+    """Empty if an address was given."""
+    def __init__(
+        self,
+        *,
+        addr: _builtins.str = ...,
+        interface: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "interface", b"interface"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DataPath: _TypeAlias = DataPath  # noqa: Y015
+
+@_typing.final
+class AddressLease(_message.Message):
+    """One address of an attachable network for a node's guests, besides the node's share. The node lists it in its
+    description for as long as it wants it; the leader answers in Node.leases, by the same id.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_IPV6_FIELD_NUMBER: _builtins.int
+    IS_FIXED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    IS_WAITING_FIELD_NUMBER: _builtins.int
+    IS_RECALLED_FIELD_NUMBER: _builtins.int
+    IS_OUTSIDE_POOL_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Chosen by the node, and never used again."""
+    network_id: _builtins.str
+    address: _builtins.str
+    """With prefix length. Empty in a request for any address, and in an answer that grants none."""
+    is_ipv6: _builtins.bool
+    is_fixed: _builtins.bool
+    """A user has chosen the address."""
+    error: _builtins.str
+    """Why the leader grants none."""
+    is_waiting: _builtins.bool
+    """With an error: it may still be granted, if another node releases the address."""
+    is_recalled: _builtins.bool
+    """Another node wants the address: this one is to release it as soon as no container has it."""
+    is_outside_pool: _builtins.bool
+    """The address is outside of the range that tasks get theirs from."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        network_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        is_ipv6: _builtins.bool = ...,
+        is_fixed: _builtins.bool = ...,
+        error: _builtins.str = ...,
+        is_waiting: _builtins.bool = ...,
+        is_recalled: _builtins.bool = ...,
+        is_outside_pool: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "id", b"id", "is_fixed", b"is_fixed", "is_ipv6", b"is_ipv6", "is_outside_pool", b"is_outside_pool", "is_recalled", b"is_recalled", "is_waiting", b"is_waiting", "network_id", b"network_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddressLease: _TypeAlias = AddressLease  # noqa: Y015
+
+@_typing.final
 class NodeDescription(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -768,6 +854,9 @@ class NodeDescription(_message.Message):
     SWARMLET_VERSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
+    DATA_PATH_FIELD_NUMBER: _builtins.int
+    LEASE_REQUESTS_FIELD_NUMBER: _builtins.int
+    RELEASED_ADDRESSES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -790,6 +879,14 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def departure(self) -> Global___Departure: ...
+    @_builtins.property
+    def data_path(self) -> Global___DataPath: ...
+    @_builtins.property
+    def lease_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]: ...
+    @_builtins.property
+    def released_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
+        """Network and address of those in NodeShare.recalled that the node will never use again."""
+
     def __init__(
         self,
         *,
@@ -804,10 +901,13 @@ class NodeDescription(_message.Message):
         swarmlet_version: _builtins.str = ...,
         feature_level: _builtins.int = ...,
         departure: Global___Departure | None = ...,
+        data_path: Global___DataPath | None = ...,
+        lease_requests: _abc.Iterable[Global___AddressLease] | None = ...,
+        released_addresses: _abc.Iterable[Global___AddressLease] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "platform", b"platform", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -822,20 +922,32 @@ class NodeShare(_message.Message):
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     IP_RANGE_FIELD_NUMBER: _builtins.int
     PREFIX_LENGTH_FIELD_NUMBER: _builtins.int
+    RECALLED_FIELD_NUMBER: _builtins.int
+    RELEASED_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     ip_range: _builtins.str
     """A range without the gateway, and what else is reserved, in a subnet of that prefix length."""
     prefix_length: _builtins.int
+    @_builtins.property
+    def recalled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Addresses of the range, with prefix length, that other nodes have asked for. The node gives them to no more guests."""
+
+    @_builtins.property
+    def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of them that the node has released: they are no part of the share any more."""
+
     def __init__(
         self,
         *,
         network_id: _builtins.str = ...,
         ip_range: _builtins.str = ...,
         prefix_length: _builtins.int = ...,
+        recalled: _abc.Iterable[_builtins.str] | None = ...,
+        released: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ip_range", b"ip_range", "network_id", b"network_id", "prefix_length", b"prefix_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ip_range", b"ip_range", "network_id", b"network_id", "prefix_length", b"prefix_length", "recalled", b"recalled", "released", b"released"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -910,6 +1022,7 @@ class Node(_message.Message):
     CERTIFIED_ROLE_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -937,6 +1050,10 @@ class Node(_message.Message):
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeShare]:
         """Of attachable networks."""
 
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
+        """The answers to NodeDescription.lease_requests. From feature level 3 on."""
+
     def __init__(
         self,
         *,
@@ -951,10 +1068,11 @@ class Node(_message.Message):
         certified_role: _specs_pb2.NodeRole.ValueType = ...,
         ingress: Global___NetworkAttachment | None = ...,
         shares: _abc.Iterable[Global___NodeShare] | None = ...,
+        leases: _abc.Iterable[Global___AddressLease] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "manager_status", b"manager_status", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1553,7 +1671,11 @@ class Network(_message.Message):
     IPAM_OPTIONS_FIELD_NUMBER: _builtins.int
     NEXT_PLACES_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    NODE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    node_feature_level: _builtins.int
+    """The feature level that a node must know to get tasks on this network."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -1576,6 +1698,10 @@ class Network(_message.Message):
     def share(self) -> Global___NodeShare:
         """Of the node that is told of the network, not stored with it."""
 
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
+        """Like the share."""
+
     def __init__(
         self,
         *,
@@ -1588,10 +1714,12 @@ class Network(_message.Message):
         ipam_options: _specs_pb2.IPAMOptions | None = ...,
         next_places: _abc.Iterable[_builtins.int] | None = ...,
         share: Global___NodeShare | None = ...,
+        leases: _abc.Iterable[Global___AddressLease] | None = ...,
+        node_feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "ipam_options", b"ipam_options", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "id", b"id", "ipam_options", b"ipam_options", "next_places", b"next_places", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "id", b"id", "ipam_options", b"ipam_options", "leases", b"leases", "next_places", b"next_places", "node_feature_level", b"node_feature_level", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
