@@ -1634,17 +1634,21 @@ class CreateNetworkResponse(_message.Message):
 
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     index: _builtins.int
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         network_id: _builtins.str = ...,
         index: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "network_id", b"network_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "network_id", b"network_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2797,6 +2801,7 @@ class SwarmInfoResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SESSION_TRANSPORT_FIELD_NUMBER: _builtins.int
     MAJORITY_LOST_SECONDS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_addr: _builtins.str
     local_node_state: Global___LocalNodeState.ValueType
@@ -2827,6 +2832,8 @@ class SwarmInfoResponse(_message.Message):
         the daemon's start.
         """
 
+    @_builtins.property
+    def data_path(self) -> _objects_pb2.DataPath: ...
     def __init__(
         self,
         *,
@@ -2847,10 +2854,11 @@ class SwarmInfoResponse(_message.Message):
         feature_level: _builtins.int = ...,
         session_transport: _builtins.str = ...,
         majority_lost_seconds: _builtins.float = ...,
+        data_path: _objects_pb2.DataPath | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "runtime", b"runtime", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "runtime", b"runtime", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2876,6 +2884,7 @@ class SwarmInitRequest(_message.Message):
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     LISTEN_ADDR_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDR_FIELD_NUMBER: _builtins.int
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     force_new_cluster: _builtins.bool
@@ -2895,6 +2904,8 @@ class SwarmInitRequest(_message.Message):
     """UDP; 0: the default."""
     listen_addr: _builtins.str
     """IP or interface, with or without a port; empty: the daemon's."""
+    data_path_addr: _builtins.str
+    """IPv4 address or interface for the packets of containers; empty: the daemon's, or the advertised address."""
     @_builtins.property
     def default_addr_pool(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Where networks get their subnets from; none: the default."""
@@ -2920,10 +2931,11 @@ class SwarmInitRequest(_message.Message):
         data_path_port: _builtins.int = ...,
         listen_addr: _builtins.str = ...,
         acme: _specs_pb2.ACMEConfig | None = ...,
+        data_path_addr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "auto_lock", b"auto_lock", "availability", b"availability", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_addr", b"data_path_addr", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auto_lock: _TypeAlias = _typing.Literal["auto_lock"]  # noqa: Y015
     _WhichOneofArgType__auto_lock: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock"]  # noqa: Y015
@@ -2986,11 +2998,14 @@ class SwarmJoinRequest(_message.Message):
     ADVERTISE_ADDR_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
     LISTEN_ADDR_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDR_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     remote_address: _builtins.str
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     listen_addr: _builtins.str
+    """As in SwarmInitRequest."""
+    data_path_addr: _builtins.str
     """As in SwarmInitRequest."""
     def __init__(
         self,
@@ -3000,10 +3015,11 @@ class SwarmJoinRequest(_message.Message):
         advertise_addr: _builtins.str = ...,
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
         listen_addr: _builtins.str = ...,
+        data_path_addr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "availability", b"availability", "listen_addr", b"listen_addr", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "availability", b"availability", "data_path_addr", b"data_path_addr", "listen_addr", b"listen_addr", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3016,20 +3032,24 @@ class SwarmJoinResponse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     RUNTIME_NOTE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     runtime_note: _builtins.str
     """As in SwarmInitResponse."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
         runtime_note: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "runtime_note", b"runtime_note"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "runtime_note", b"runtime_note", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3358,6 +3378,21 @@ class OpenDashboardResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OpenDashboardResponse: _TypeAlias = OpenDashboardResponse  # noqa: Y015
+
+@_typing.final
+class ListConfigNetworksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListConfigNetworksRequest: _TypeAlias = ListConfigNetworksRequest  # noqa: Y015
 
 @_typing.final
 class RunCommandRequest(_message.Message):

@@ -1973,6 +1973,25 @@ class IPAMOptions(_message.Message):
 Global___IPAMOptions: _TypeAlias = IPAMOptions  # noqa: Y015
 
 @_typing.final
+class ConfigFrom(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_FIELD_NUMBER: _builtins.int
+    network: _builtins.str
+    def __init__(
+        self,
+        *,
+        network: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network", b"network"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfigFrom: _TypeAlias = ConfigFrom  # noqa: Y015
+
+@_typing.final
 class NetworkSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2005,6 +2024,7 @@ class NetworkSpec(_message.Message):
     INGRESS_FIELD_NUMBER: _builtins.int
     IPAM_OPTIONS_FIELD_NUMBER: _builtins.int
     SCOPE_FIELD_NUMBER: _builtins.int
+    CONFIG_FROM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     ipv6_enabled: _builtins.bool
     internal_only: _builtins.bool
@@ -2017,6 +2037,10 @@ class NetworkSpec(_message.Message):
     def driver_configuration(self) -> Global___Driver: ...
     @_builtins.property
     def ipam_options(self) -> Global___IPAMOptions: ...
+    @_builtins.property
+    def config_from(self) -> Global___ConfigFrom:
+        """Each node takes subnets and options from its own configuration-only network of this name."""
+
     def __init__(
         self,
         *,
@@ -2029,10 +2053,11 @@ class NetworkSpec(_message.Message):
         ingress: _builtins.bool = ...,
         ipam_options: Global___IPAMOptions | None = ...,
         scope: _builtins.str = ...,
+        config_from: Global___ConfigFrom | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["driver_configuration", b"driver_configuration", "ipam_options", b"ipam_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config_from", b"config_from", "driver_configuration", b"driver_configuration", "ipam_options", b"ipam_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver_configuration", b"driver_configuration", "ingress", b"ingress", "internal_only", b"internal_only", "ipam_options", b"ipam_options", "ipv6_enabled", b"ipv6_enabled", "labels", b"labels", "name", b"name", "scope", b"scope"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "config_from", b"config_from", "driver_configuration", b"driver_configuration", "ingress", b"ingress", "internal_only", b"internal_only", "ipam_options", b"ipam_options", "ipv6_enabled", b"ipv6_enabled", "labels", b"labels", "name", b"name", "scope", b"scope"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
