@@ -63,6 +63,10 @@ class PermissionDenied(SwarmletError, code_name="PERMISSION_DENIED", http_status
 class Unauthenticated(SwarmletError, code_name="UNAUTHENTICATED", http_status=401): ...
 
 
+class ResourceExhausted(SwarmletError, code_name="RESOURCE_EXHAUSTED", http_status=429):
+    """Too many requests."""
+
+
 class Unavailable(SwarmletError, code_name="UNAVAILABLE", http_status=503):
     """Nothing was done; trying again later may work."""
 

@@ -125,7 +125,7 @@ class _Description:
                 "labels": _labels(container.get("Labels", {})),
                 "logging": schema.LOGGING.to_file(template.get("LogDriver", {})),
                 "deploy": _deploy(spec, template),
-                schema.EXTENSION: _extension(spec["Mode"], template),
+                schema.EXTENSION: _extension(spec, template),
             }
         )
 
@@ -212,9 +212,10 @@ def _deploy(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, A
     return found if replicas is None else {"replicas": replicas, **found}
 
 
-def _extension(mode: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
-    ((_, settings),) = mode.items()
+def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    ((_, settings),) = spec["Mode"].items()
     found = {
+        **spec,
         **settings,
         **settings.get("Schedule", {}),
         **template.get("RestartPolicy", {}),

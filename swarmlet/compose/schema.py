@@ -184,6 +184,7 @@ EXTRAS = Record(
             api="Autoscale",
         ),
         **SCHEDULE.fields,
+        "follow_image": Duration(api="FollowImage"),
         "restart_max_delay": Duration(api="MaxDelay"),
         "pin_volumes": Flag(api="PinVolumes"),
         "sticky_volumes": Flag(api="StickyVolumes"),

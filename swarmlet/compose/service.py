@@ -71,6 +71,7 @@ class ServiceConverter:
                 "Networks": self._networks(),
             },
             "Mode": self._mode(),
+            "FollowImage": self._extras.get("FollowImage"),
             "UpdateConfig": deploy.get("UpdateConfig"),
             "RollbackConfig": deploy.get("RollbackConfig"),
             "EndpointSpec": {"Mode": self._deploy.get("endpoint_mode"), "Ports": self._ports()},

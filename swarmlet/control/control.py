@@ -30,11 +30,14 @@ from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
+from swarmlet.control.resources.webhooks import Webhooks
 from swarmlet.control.watch import Watches
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Control(Clusters, AccessTokens, Nodes, Services, Tasks, Payloads, Networks, Routes, Volumes, Watches):
+class Control(
+    Clusters, AccessTokens, Nodes, Services, Webhooks, Tasks, Payloads, Networks, Routes, Volumes, Watches
+):
     """The service Control on one manager; the methods are those of the rpcs."""
 
     log_source: LogSource

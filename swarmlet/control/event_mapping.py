@@ -30,7 +30,7 @@ _LABEL = "com.docker.swarm."
 def is_event(change: Change) -> bool:
     """Whether users see the change: not if the cluster only updates its own records."""
     new, old = change.new, change.old
-    if isinstance(change.current, pb.Cluster):
+    if isinstance(change.current, (pb.Cluster, pb.FollowedTag)):
         return False
     if isinstance(change.current, pb.Task):
         return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
@@ -154,7 +154,9 @@ def _task_attributes(task: pb.Task) -> Mapping[str, str]:
     }
 
 
-def _name(value: pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config | pb.Cluster) -> str:
+def _name(
+    value: pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config | pb.Cluster | pb.FollowedTag,
+) -> str:
     if isinstance(value, pb.Node):
         return value.spec.name or value.description.hostname
     return value.spec.name

@@ -148,6 +148,11 @@ class ControlInterface:
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
     list_revisions = _read(pb.ListRevisionsRequest, pb.ListRevisionsResponse)
 
+    create_webhook = _write(pb.CreateWebhookRequest, pb.CreateWebhookResponse)
+    list_webhooks = _read(pb.ListWebhooksRequest, pb.ListWebhooksResponse)
+    remove_webhook = _write(pb.RemoveWebhookRequest, pb.RemoveWebhookResponse)
+    call_webhook = _write(pb.CallWebhookRequest, pb.CallWebhookResponse)
+
     list_tasks = _read(pb.ListTasksRequest, pb.ListTasksResponse)
     get_task = _read(pb.GetTaskRequest, pb.GetTaskResponse)
 

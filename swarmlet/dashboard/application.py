@@ -10,13 +10,13 @@ from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
-from swarmlet.dashboard import actions, cookies, details, shell, stacks, websocket
+from swarmlet.dashboard import actions, cookies, details, shell, stacks, webhooks, websocket
 from swarmlet.dashboard.assets import Asset, Assets
 from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
-from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, Handler, guard, sign
+from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, WEBHOOKS, Handler, guard, sign
 from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, body_of, text_in
 from swarmlet.dashboard.usage import UsagePoller
 
@@ -39,6 +39,7 @@ def make_application(
             web.post("/api/logout", _logout),
             web.post("/api/act", actions.act),
             web.post("/api/plan", stacks.preview),
+            web.post(f"{WEBHOOKS}{{secret}}", webhooks.call),
             web.get("/api/stack/{name}", stacks.file),
             web.get("/api/who", details.who),
             web.get("/api/here", _here),
@@ -69,7 +70,8 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
     except ConnectionError:
         raise
     except Exception:
-        log.exception("a request of the dashboard failed", path=request.path)
+        path = WEBHOOKS if request.path.startswith(WEBHOOKS) else request.path
+        log.exception("a request of the dashboard failed", path=path)
         if request.writer.output_size:
             # The browser must not take half an answer for a whole one.
             raise ConnectionResetError from None

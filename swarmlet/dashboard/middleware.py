@@ -19,6 +19,8 @@ POLICY: Final = (
 )
 SHELL_POLICY: Final = POLICY.replace("style-src 'self'", "style-src 'self' 'unsafe-inline'")
 """The terminal writes its own styles. No other page has it."""
+WEBHOOKS: Final = "/hooks/"
+"""Followed by a secret, which is all that a sender needs, under any host name."""
 
 _HEADERS: Final = {
     "Server": "Swarmlet",
@@ -40,6 +42,8 @@ def guard(names: Collection[str]) -> Middleware:
 
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.method == "POST" and request.path.startswith(WEBHOOKS):
+            return await handler(request)
         host = _host_of(request.host)
         if host not in known and not is_ip_address(host):
             return web.Response(

@@ -23,6 +23,7 @@ NEVER: Final[Version] = (9999, 0)
 
 _PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     # Where it is, what it is called, and the first version whose clients know it.
+    ("", "follow_image_ns", NEVER),
     ("mode.replicated", "autoscale", NEVER),
     ("mode.replicated_job", "schedule", NEVER),
     ("mode.global_job", "schedule", NEVER),
@@ -58,7 +59,7 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
     """Adds to `requested` the present settings that a client of this version does not know."""
     for path, name, known_since in _PRESERVED:
         if version < known_since:
-            _keep(requested, current, path.split("."), name)
+            _keep(requested, current, path.split(".") if path else [], name)
     mounts, before = (spec.task_template.container_spec.mounts for spec in (requested, current))
     for mount, known_mount in _known(mounts, before, _MOUNT_KEY):
         for path, name, known_since in _PRESERVED_OF_MOUNTS:

@@ -44,6 +44,7 @@ from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.grpc import DispatcherService
+from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
@@ -58,6 +59,7 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode
 from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
+from swarmlet.registry.tags import check_tag
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.transport.addresses import join_address, split_address
@@ -156,6 +158,7 @@ class Manager:
             self.store, now=now, consensus=self.raft, managers=self.manager_addresses
         )
         self._now = now
+        self._check_tag: CheckTag = check_tag
         self._keeper = MembershipReconciler(self.store, self.raft)
         self._interceptor = RoleInterceptor(
             cluster_id=identity().cluster_id,
@@ -408,6 +411,8 @@ class Manager:
                     group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
                     group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
                     group.create_task(keep_moving(self.store, self._calls, self._now), name="volume moves")
+                    follower = ImageFollower(self.store, self._control, self._check_tag, self._now)
+                    group.create_task(follower.run(), name="images")
                     self.controllers = [
                         ReconcileLoop(self.store, controller, now=self._now)
                         for controller in all_controllers(self.dispatcher.usage)

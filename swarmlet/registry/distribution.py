@@ -61,6 +61,18 @@ class RegistryUnreachable(RegistryError):
     """The registry cannot be reached, whatever the image."""
 
 
+class RegistryDenied(RegistryError):
+    """Other credentials may help."""
+
+
+class RateLimited(RegistryError):
+    """The registry asks for fewer requests. `retry_seconds` is 0 unless it says for how long."""
+
+    def __init__(self, message: str, retry_seconds: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_seconds = retry_seconds
+
+
 @dataclass(frozen=True)
 class Image:
     digest: str
@@ -97,16 +109,23 @@ NOBODY: Final = Credentials()
 
 
 def look_up(
-    reference: ImageReference, credentials: Credentials = NOBODY, *, seconds_max: float = TIMEOUT_SECONDS
+    reference: ImageReference,
+    credentials: Credentials = NOBODY,
+    *,
+    seconds_max: float = TIMEOUT_SECONDS,
+    known_digest: str = "",
 ) -> Image:
-    """The image that the name means now. Raises RegistryError."""
+    """The image that the name means now. Raises RegistryError.
+
+    If that still has the `known_digest`, only its digest is returned: registries count that as no pull.
+    """
     if reference.is_image_id():
         raise RegistryError("no registry knows an image by its id")
     deadline = time.monotonic() + seconds_max
     failures: list[RegistryError] = []
     for endpoint in endpoints(reference.host):
         try:
-            return _request_endpoint(endpoint, reference, credentials, deadline)
+            return _request_endpoint(endpoint, reference, credentials, deadline, known_digest)
         except RegistryError as error:
             failures.append(error)
             # Without TLS there may be an answer.
@@ -116,11 +135,16 @@ def look_up(
     failures = [failure for failure in failures if not _NO_TLS.search(str(failure))] or failures
     is_away = all(isinstance(failure, RegistryUnreachable) for failure in failures)
     text = "; ".join(dict.fromkeys(map(str, failures)))
+    last = failures[-1]
+    if isinstance(last, RateLimited):
+        raise RateLimited(text, last.retry_seconds)
+    if isinstance(last, RegistryDenied):
+        raise RegistryDenied(text)
     raise (RegistryUnreachable if is_away else RegistryError)(text)
 
 
 def _request_endpoint(
-    endpoint: Endpoint, reference: ImageReference, credentials: Credentials, deadline: float
+    endpoint: Endpoint, reference: ImageReference, credentials: Credentials, deadline: float, known: str
 ) -> Image:
     name = reference.host
     if endpoint.is_mirror:
@@ -131,7 +155,8 @@ def _request_endpoint(
     with requests.Session() as session:
         try:
             session.mount("https://", _CaAdapter(endpoint))
-            return _Registry(session, endpoint, name, reference, credentials, deadline).image()
+            registry = _Registry(session, endpoint, name, reference, credentials, deadline)
+            return Image(known, ()) if known and registry.digest() == known else registry.image()
         except requests.ConnectionError as error:
             raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
         except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
@@ -171,9 +196,16 @@ class _Registry:
     _deadline: float
     _authorization: str = ""
 
+    @property
+    def _manifest(self) -> str:
+        return f"manifests/{self._reference.digest or self._reference.with_tag().tag}"
+
+    def digest(self) -> str:
+        """Empty if the registry does not say it."""
+        return self._request("HEAD", self._manifest).headers.get("Docker-Content-Digest", "")
+
     def image(self) -> Image:
-        desired = self._reference.digest or self._reference.with_tag().tag
-        document = self._read(f"manifests/{desired}")
+        document = self._read(self._manifest)
         digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
         if self._reference.digest.startswith("sha256:") and self._reference.digest != digest:
             raise RegistryError(f"{self._name} answers with another image than was asked for")
@@ -191,18 +223,21 @@ class _Registry:
         return Image(digest, known, str(media_type), len(document))
 
     def _read(self, what: str) -> bytes:
+        return self._body(self._request("GET", what))
+
+    def _request(self, method: str, what: str) -> requests.Response:
         url = f"{self._endpoint.url}/v2/{self._reference.path}/{what}"
-        response = self._send_request("GET", url, self._authorization, headers={"Accept": _ACCEPT})
+        response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code == 401 and not self._authorization:
             self._authorization = self._authorized(response.headers.get("WWW-Authenticate", ""))
-            response = self._send_request("GET", url, self._authorization, headers={"Accept": _ACCEPT})
+            response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code in (401, 403):
-            raise RegistryError(f"{self._name} denies access to {self._reference}")
+            raise RegistryDenied(f"{self._name} denies access to {self._reference}")
         if response.status_code == 404:
             raise RegistryError(f"{self._name} has no {self._reference}")
         if response.status_code != 200:
             raise RegistryError(f"{self._name} answers with status {response.status_code}")
-        return self._body(response)
+        return response
 
     def _authorized(self, challenge: str) -> str:
         """The header that satisfies it; empty where there is none to give."""
@@ -231,10 +266,10 @@ class _Registry:
         else:
             response = self._send_request("GET", realm, given.basic(), params=requested)
         if response.status_code in (401, 403) and not (given.username or given.identity_token):
-            raise RegistryError(f"{self._name} denies access to {self._reference} without credentials")
+            raise RegistryDenied(f"{self._name} denies access to {self._reference} without credentials")
         # OAuth refuses a token that has expired with 400.
         if response.status_code in (401, 403) or (response.status_code == 400 and given.identity_token):
-            raise RegistryError(f"{self._name} does not accept the credentials")
+            raise RegistryDenied(f"{self._name} does not accept the credentials")
         if response.status_code != 200:
             raise RegistryError(
                 f"the token service of {self._name} answers with status {response.status_code}"
@@ -253,7 +288,7 @@ class _Registry:
             return request
 
         left = self._seconds_left()
-        return self._session.request(
+        response = self._session.request(
             method,
             url,
             # A function, as without one the library takes credentials from ~/.netrc.
@@ -265,6 +300,11 @@ class _Registry:
             verify=self._endpoint.verify,
             **arguments,
         )
+        if response.status_code == 429:
+            raise RateLimited(
+                f"{self._name} limits the rate of requests (status 429)", _retry_after(response)
+            )
+        return response
 
     def _body(self, response: requests.Response) -> bytes:
         body = b""
@@ -280,6 +320,13 @@ class _Registry:
         if left <= 0:
             raise RegistryUnreachable(f"{self._name} does not answer in time")
         return left
+
+
+def _retry_after(response: requests.Response) -> float:
+    try:
+        return urllib3.Retry().parse_retry_after(response.headers.get("Retry-After", "0"))
+    except (urllib3.exceptions.InvalidHeader, ValueError, OverflowError):
+        return 0.0
 
 
 def _proxies(url: str) -> dict[str, str] | None:

@@ -83,13 +83,15 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
         if isinstance(error, RegistryUnreachable):
             away[reference.host] = str(error)
         return PinnedImage(name, reason=str(error))
-    return PinnedImage(
-        name if reference.digest else f"{name}@{found.digest}",
-        tuple(
-            # Nodes call it armv7l and the like, so that no node would have it.
-            pb.Platform(os=os, architecture="" if architecture == "arm" else architecture)
-            for os, architecture in found.platforms
-        ),
+    return PinnedImage(name if reference.digest else f"{name}@{found.digest}", placeable(found.platforms))
+
+
+def placeable(platforms: Iterable[tuple[str, str]]) -> tuple[pb.Platform, ...]:
+    """An image's platforms, as a task's placement has them."""
+    return tuple(
+        # Nodes call it armv7l and the like, so that no node would have it.
+        pb.Platform(os=os, architecture="" if architecture == "arm" else architecture)
+        for os, architecture in platforms
     )
 
 

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
+
+if TYPE_CHECKING:
+    from swarmlet.api import pb
 
 NAME_LENGTH_MAX = 255
 HUB: Final = "docker.io"
@@ -81,3 +84,10 @@ def with_tag(image: str) -> str:
         return str(ImageReference.parse(image).with_tag())
     except ValueError:
         return image
+
+
+def followed_tag(spec: pb.ServiceSpec) -> str:
+    """The name and tag of the image that a service follows, without the digest; empty if it follows none."""
+    if not spec.follow_image_ns:
+        return ""
+    return with_tag(spec.task_template.container_spec.image.partition("@")[0])

@@ -16,6 +16,7 @@ from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import is_moving, volume_names
+from swarmlet.registry.reference import followed_tag
 
 StoredObject = (
     pb.Cluster
@@ -27,6 +28,7 @@ StoredObject = (
     | pb.Config
     | pb.Certificate
     | pb.VolumeClaim
+    | pb.FollowedTag
 )
 T = TypeVar(
     "T",
@@ -39,6 +41,7 @@ T = TypeVar(
     pb.Config,
     pb.Certificate,
     pb.VolumeClaim,
+    pb.FollowedTag,
 )
 
 IndexKeys = Callable[[T], Iterable[object]]
@@ -237,6 +240,8 @@ class Tables:
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
                 "route_host": lambda s: dict.fromkeys(route.host for route in s.spec.endpoint_spec.routes),
+                "followed_tag": lambda s: [tag] if (tag := followed_tag(s.spec)) else [],
+                "webhook": lambda s: [key for hook in s.webhooks for key in (hook.id, hook.digest)],
                 "virtual_ip_network": lambda s: [vip.network_id for vip in s.endpoint.virtual_ips],
             },
             dates_specs=True,
@@ -286,6 +291,7 @@ class Tables:
                 "moving": lambda c: [True] if is_moving(c) else [],
             },
         )
+        self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())
         self._by_type: dict[type[StoredObject], Table[Any]] = {table.content: table for table in tables}

@@ -7,8 +7,10 @@ import json
 import re
 import shutil
 import subprocess
+import threading
 import uuid
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,11 +40,11 @@ class Registry:
     def image(self) -> str:
         return f"{self.address}/team/web:1"
 
-    def push(self, label: str) -> None:
+    def push(self, label: str = "", *, change: str = "", base: str = IMAGE) -> None:
         """Another image under the same name, of which the engine keeps nothing."""
-        made = self.engine.create_container(IMAGE, "true")["Id"]
+        made = self.engine.create_container(base, "true")["Id"]
         repository, _, tag = self.image.rpartition(":")
-        self.engine.commit(made, repository, tag, changes=f"LABEL which={label}")
+        self.engine.commit(made, repository, tag, changes=change or f"LABEL which={label}")
         self.engine.remove_container(made)
         credentials = {"username": USER, "password": PASSWORD}
         output = self.engine.push(repository, tag, auth_config=credentials, stream=True, decode=True)
@@ -63,6 +65,14 @@ class Registry:
 
 @pytest.fixture
 def registry(engine_url: str, tmp_path: Path) -> Iterator[Registry]:
+    with running_registry(engine_url, tmp_path) as running:
+        yield running
+
+
+@contextmanager
+def running_registry(
+    engine_url: str, tmp_path: Path, address: str = "127.0.0.1:0", *, notify: str = ""
+) -> Iterator[Registry]:
     if shutil.which("docker-registry") is None:
         pytest.skip("docker-registry is not installed")
     (tmp_path / "htpasswd").write_text(f"{USER}:{_HASHED}\n")
@@ -70,7 +80,10 @@ def registry(engine_url: str, tmp_path: Path) -> Iterator[Registry]:
         "version": 0.1,
         "log": {"accesslog": {"disabled": True}},
         "storage": {"filesystem": {"rootdirectory": str(tmp_path / "images")}},
-        "http": {"addr": "127.0.0.1:0"},
+        "http": {"addr": address},
+        "notifications": {
+            "endpoints": [{"name": "swarm", "url": notify, "timeout": "30s"}] if notify else []
+        },
         "auth": {"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}},
     }
     (tmp_path / "registry.yml").write_text(json.dumps(config))
@@ -80,8 +93,14 @@ def registry(engine_url: str, tmp_path: Path) -> Iterator[Registry]:
     ) as process:
         assert process.stderr is not None
         listening = (re.search(r"listening on ([\d.:]+)", line) for line in process.stderr)
-        yield Registry(next(match[1] for match in listening if match), engine, process)
-        process.terminate()
+        try:
+            address = next(match[1] for match in listening if match)
+            # It would stop once the pipe is full.
+            threading.Thread(target=process.stderr.read, daemon=True).start()
+            yield Registry(address, engine, process)
+        finally:
+            process.kill()
+            process.wait()
     engine.close()
 
 

@@ -25,6 +25,7 @@ from tests.sim.hosts import EPOCH, Daemon, Host, SimManager
 from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Network
 from tests.sim.processes import Process
+from tests.sim.registry import Registry
 
 POLL_SECONDS = 0.05
 RESTART_SECONDS = 1.0
@@ -52,6 +53,7 @@ class ClusterWorld:
         self.rng = random.Random(f"world {seed}")
         self.loop = asyncio.get_running_loop()
         self.network = Network(random.Random(f"network {seed}"), delay_seconds=delay_seconds)
+        self.registry = Registry()
         self.raft_settings = RaftSettings(
             heartbeat_seconds=heartbeat_seconds,
             election_seconds_min=election_seconds,

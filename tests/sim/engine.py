@@ -19,6 +19,7 @@ from swarmlet.api import pb
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskResources
+from tests.sim.registry import BROKEN
 from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime, _SimulatedTask
 
 GOOD_IMAGES = ("ok", "slow", "stubborn", "flaky")
@@ -112,7 +113,8 @@ class Engine(SimulatedRuntime):
         return behaviour
 
     def _behaviour_of_image(self, task: pb.Task) -> Behaviour:
-        kind = task.spec.container_spec.image.partition(":")[0]
+        image = task.spec.container_spec.image
+        kind = "crash" if BROKEN in image else image.partition(":")[0]
         rng = random.Random(task.id)
         match kind:
             case "slow":

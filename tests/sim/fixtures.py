@@ -57,6 +57,9 @@ class Scenario:
     async def set_node(self, name: str, **changes: Any) -> None:
         await self._insist(lambda: self._user.set_node(name, **changes))
 
+    async def write(self, method: str, request: Any) -> None:
+        await self._insist(lambda: self._user.write(method, request))
+
     async def _insist(self, act: Callable[[], Awaitable[None]]) -> None:
         await run_in(self._people, lambda: self._user.insist(act))
 

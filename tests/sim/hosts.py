@@ -46,6 +46,7 @@ from tests.sim.leaderships import tell_of_leaderships
 from tests.sim.network import Network, call
 from tests.sim.processes import Process
 from tests.sim.raftlinks import RaftLinks
+from tests.sim.registry import Registry
 from tests.sim.threads import SimulatedThread
 from tests.sim.transports import Listener, dial
 from tests.simulated import MemoryJournal
@@ -59,6 +60,7 @@ class Ground(Protocol):
     """What hosts need of their world."""
 
     network: Network
+    registry: Registry
     raft_settings: RaftSettings
     manager_names: list[str]
     sync_seconds: float
@@ -180,6 +182,7 @@ class SimManager(Manager):
         self._rng = rng = random.Random(host.rng.random())
         self.address = host.name
         self._now = host.now
+        self._check_tag = ground.registry.check_tag
         self.store = WatchedStore(ground, host, rng)
         self.links = RaftLinks(ground.network, process, self._peer_links)
         self.raft = RaftNode(

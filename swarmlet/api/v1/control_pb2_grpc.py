@@ -100,6 +100,26 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.FromString,
                 _registered_method=True)
+        self.CreateWebhook = channel.unary_unary(
+                '/swarmlet.v1.Control/CreateWebhook',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookResponse.FromString,
+                _registered_method=True)
+        self.ListWebhooks = channel.unary_unary(
+                '/swarmlet.v1.Control/ListWebhooks',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksResponse.FromString,
+                _registered_method=True)
+        self.RemoveWebhook = channel.unary_unary(
+                '/swarmlet.v1.Control/RemoveWebhook',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookResponse.FromString,
+                _registered_method=True)
+        self.CallWebhook = channel.unary_unary(
+                '/swarmlet.v1.Control/CallWebhook',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/swarmlet.v1.Control/ListTasks',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
@@ -368,6 +388,30 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRevisions(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateWebhook(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWebhooks(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveWebhook(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CallWebhook(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -669,6 +713,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListRevisions,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.SerializeToString,
+            ),
+            'CreateWebhook': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateWebhook,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookResponse.SerializeToString,
+            ),
+            'ListWebhooks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWebhooks,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksResponse.SerializeToString,
+            ),
+            'RemoveWebhook': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveWebhook,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookResponse.SerializeToString,
+            ),
+            'CallWebhook': grpc.unary_unary_rpc_method_handler(
+                    servicer.CallWebhook,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
@@ -1212,6 +1276,114 @@ class Control:
             '/swarmlet.v1.Control/ListRevisions',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateWebhook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/CreateWebhook',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CreateWebhookResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWebhooks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListWebhooks',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListWebhooksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveWebhook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/RemoveWebhook',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveWebhookResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CallWebhook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/CallWebhook',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CallWebhookResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -58,6 +58,10 @@ class ControlStub:
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     ListRevisions: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]
+    CreateWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]
+    ListWebhooks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]
+    RemoveWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveWebhookRequest, _control_pb2.RemoveWebhookResponse]
+    CallWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallWebhookRequest, _control_pb2.CallWebhookResponse]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]
     ListConfigs: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListConfigsRequest, _control_pb2.ListConfigsResponse]
@@ -114,6 +118,10 @@ class ControlAsyncStub(ControlStub):
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     ListRevisions: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]  # type: ignore[assignment]
+    CreateWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]  # type: ignore[assignment]
+    ListWebhooks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]  # type: ignore[assignment]
+    RemoveWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveWebhookRequest, _control_pb2.RemoveWebhookResponse]  # type: ignore[assignment]
+    CallWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.CallWebhookRequest, _control_pb2.CallWebhookResponse]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]  # type: ignore[assignment]
     ListConfigs: _aio.UnaryUnaryMultiCallable[_control_pb2.ListConfigsRequest, _control_pb2.ListConfigsResponse]  # type: ignore[assignment]
@@ -245,6 +253,34 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRevisionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListRevisionsResponse, _abc.Awaitable[_control_pb2.ListRevisionsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CreateWebhook(
+        self,
+        request: _control_pb2.CreateWebhookRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CreateWebhookResponse, _abc.Awaitable[_control_pb2.CreateWebhookResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListWebhooks(
+        self,
+        request: _control_pb2.ListWebhooksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListWebhooksResponse, _abc.Awaitable[_control_pb2.ListWebhooksResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveWebhook(
+        self,
+        request: _control_pb2.RemoveWebhookRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RemoveWebhookResponse, _abc.Awaitable[_control_pb2.RemoveWebhookResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CallWebhook(
+        self,
+        request: _control_pb2.CallWebhookRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CallWebhookResponse, _abc.Awaitable[_control_pb2.CallWebhookResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListTasks(

@@ -1862,7 +1862,10 @@ class ServiceSpec(_message.Message):
     ROLLBACK_CONFIG_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     ENDPOINT_SPEC_FIELD_NUMBER: _builtins.int
+    FOLLOW_IMAGE_NS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    follow_image_ns: _builtins.int
+    """How often the leader asks the registry whether the image's tag has a new digest; 0: never."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1888,10 +1891,11 @@ class ServiceSpec(_message.Message):
         rollback_config: Global___UpdateConfig | None = ...,
         networks: _abc.Iterable[Global___NetworkAttachmentConfig] | None = ...,
         endpoint_spec: Global___EndpointSpec | None = ...,
+        follow_image_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint_spec", b"endpoint_spec", "mode", b"mode", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_spec", b"endpoint_spec", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,6 +52,7 @@ class StoreObject(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     VOLUME_CLAIM_FIELD_NUMBER: _builtins.int
+    FOLLOWED_TAG_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> _objects_pb2.Cluster: ...
     @_builtins.property
@@ -70,6 +71,8 @@ class StoreObject(_message.Message):
     def certificate(self) -> _objects_pb2.Certificate: ...
     @_builtins.property
     def volume_claim(self) -> _objects_pb2.VolumeClaim: ...
+    @_builtins.property
+    def followed_tag(self) -> _objects_pb2.FollowedTag: ...
     def __init__(
         self,
         *,
@@ -82,12 +85,13 @@ class StoreObject(_message.Message):
         config: _objects_pb2.Config | None = ...,
         certificate: _objects_pb2.Certificate | None = ...,
         volume_claim: _objects_pb2.VolumeClaim | None = ...,
+        followed_tag: _objects_pb2.FollowedTag | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim", "followed_tag"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

@@ -59,6 +59,7 @@ def pretty_service(service: pb.Service) -> str:
         *_mode(spec.mode),
         *_schedule(service, at),
         *_autoscale(service, at),
+        *_follow_image(service, at),
         *_update_status(service.update_status, at),
         *_placement(spec.task_template.placement),
         *_restart(spec.task_template.restart_policy),
@@ -131,6 +132,21 @@ def _autoscale(service: pb.Service, now: datetime) -> Iterator[str]:
     if service.autoscale_status.message:
         yield f" Last change:\t{ago(service.autoscale_status.scaled_at, now)}"
         yield f" Message:\t{service.autoscale_status.message}"
+
+
+def _follow_image(service: pb.Service, now: datetime) -> Iterator[str]:
+    if not service.spec.follow_image_ns:
+        return
+    status = service.follow_status
+    yield "FollowImage:"
+    yield f" Interval:\t{format_duration(service.spec.follow_image_ns)}"
+    if status.digest:
+        yield f" Digest:\t{status.digest}"
+        yield f" Found:\t\t{ago(status.found_at, now)}"
+    if status.HasField("checked_at"):
+        yield f" Last check:\t{ago(status.checked_at, now)}"
+        yield f" Next check:\t{status.next_check_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
+    yield f" Message:\t{status.message}"
 
 
 def _update_status(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:

@@ -9,6 +9,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import constraint_warnings
 from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.control import filters
@@ -24,6 +25,7 @@ from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
+from swarmlet.store.following import add_follow_status, note_rollback
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -59,8 +61,9 @@ class Services(ControlBase):
         return response
 
     async def get_service(self, request: pb.GetServiceRequest) -> pb.GetServiceResponse:
-        found = find_named(self.store.view.services, request.reference)
-        return pb.GetServiceResponse(service=self._shown(found))
+        shown = self._shown(find_named(self.store.view.services, request.reference))
+        add_follow_status(self.store.view, shown)
+        return pb.GetServiceResponse(service=shown)
 
     async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
         operation_id = self._operation_id(request.operation_id)
@@ -163,6 +166,7 @@ class Services(ControlBase):
         # A network may have been removed since.
         resolve_networks(view, previous)
         changed = with_spec(current, previous)
+        note_rollback(changed, current.spec)
         if is_job(changed.spec.mode):
             # Jobs have neither rolling updates nor rollbacks.
             return changed
@@ -289,6 +293,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
     if spec.task_template.placement.pin_volumes:
         require_claims(view)
+    if spec.follow_image_ns:
+        require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
 
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:

@@ -13,10 +13,12 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
+from swarmlet.registry.reference import ImageReference, is_image_reference
 from swarmlet.transport.addresses import is_ip_address
 
 HOSTNAME_BYTES_MAX = 64
 """The kernel's limit."""
+FOLLOW_DAYS_MAX = 30
 _ID = "x" * 25
 
 
@@ -39,6 +41,7 @@ def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) 
 def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
     task, container = spec.task_template, spec.task_template.container_spec
     yield from _of_hostname(spec)
+    yield from _of_following(spec)
     yield from _of_resources(task.resources)
     yield from _of_profiles(container.privileges)
     for server in container.dns_config.nameservers:
@@ -73,6 +76,17 @@ def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
             return  # It may work with a real node's values.
     if (size := len(hostname.encode())) > HOSTNAME_BYTES_MAX:
         yield f"invalid hostname: Must be at most {HOSTNAME_BYTES_MAX} characters, but has {size}"
+
+
+def _of_following(spec: pb.ServiceSpec) -> Iterator[str]:
+    if not spec.follow_image_ns:
+        return
+    if not 10**9 <= spec.follow_image_ns <= FOLLOW_DAYS_MAX * 86_400 * 10**9:
+        yield f"invalid interval to follow the image: Must be between a second and {FOLLOW_DAYS_MAX} days"
+    image = spec.task_template.container_spec.image
+    reference = ImageReference.parse(image) if is_image_reference(image) else None
+    if reference is None or reference.is_image_id() or (reference.digest and not reference.tag):
+        yield f"cannot follow the image {image}: name it with a tag, such as app:latest"
 
 
 def _of_resources(resources: pb.ResourceRequirements) -> Iterator[str]:

@@ -36,6 +36,7 @@ from swarmlet.manager.orchestrator.tasks import (
     was_assigned,
 )
 from swarmlet.manager.reconcile import Edit, Plan, edit
+from swarmlet.store.following import note_rollback
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import REFERENCES, Tables
 
@@ -299,6 +300,7 @@ def _roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         changed.spec_version.index = max(service.version.index, service.spec_version.index + 1)
         changed.spec.CopyFrom(service.previous_spec)
         changed.ClearField("previous_spec")
+        note_rollback(changed, service.spec)
         changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
         changed.update_status.message = message
 

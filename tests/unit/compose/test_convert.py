@@ -54,6 +54,7 @@ def test_what_docker_has_no_key_for_is_asked_for_beside_its_keys() -> None:
             image: a
             x-swarmlet:
               autoscale: {min: 2, max: 8, cpu: 70, interval: 5s, window: 1m}
+              follow_image: 1m
               restart_max_delay: 5m
               sticky_volumes: true
           report:
@@ -70,6 +71,7 @@ def test_what_docker_has_no_key_for_is_asked_for_beside_its_keys() -> None:
     )
     assert web.task_template.restart_policy.max_delay_ns == 300 * 10**9
     assert web.task_template.placement.sticky_volumes
+    assert web.follow_image_ns == 60 * 10**9
     assert report.task_template.restart_policy.delay_ns == 10**9
     assert report.mode.replicated_job.schedule == pb.Schedule(
         cron="0 3 * * *", time_zone="Europe/Berlin", concurrency=pb.SCHEDULE_CONCURRENCY_REPLACE

@@ -39,7 +39,7 @@ services:
       restart_policy: {condition: on-failure, max_attempts: 3}
       resources: {limits: {cpus: "0.5", memory: 128M}, reservations: {memory: 64M}}
       placement: {constraints: [node.role == worker], preferences: [{spread: node.labels.zone}]}
-    x-swarmlet: {restart_max_delay: 1m}
+    x-swarmlet: {restart_max_delay: 1m, follow_image: 5m}
   backup:
     image: backup
     deploy: {mode: replicated-job, replicas: 0}

@@ -148,6 +148,11 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
     ("--cron-timezone", "string", 'Time zone of --cron, such as "Europe/Berlin" (default "UTC")'),
     ("--endpoint-mode", "endpoint-mode", 'Endpoint mode (vip or dnsrr) (default "vip")'),
     ("--entrypoint", "command", "Overwrite the default ENTRYPOINT of the image"),
+    (
+        "--follow-image",
+        "duration",
+        f"How often to check the image's tag for a new digest, and roll that out {_ANY_UNIT} (0 for never)",
+    ),
     ("--gpus", "gpus", "GPU devices to give to containers ('all' to pass all GPUs, 'none')"),
     ("--health-cmd", "string", "Command to run to check health"),
     ("--health-interval", "positive", f"Time between running the check {_HEALTH_UNIT}"),

@@ -34,6 +34,11 @@ _ELSEWHERE = {
     "attach": Lazy("swarmlet.cli.commands.service.exec", "attach", "Attach to a running task"),
     "create": Lazy("swarmlet.cli.commands.service.change", "create", "Create a new service"),
     "exec": Lazy("swarmlet.cli.commands.service.exec", "exec_command", "Execute a command in a running task"),
+    "hook": Lazy(
+        "swarmlet.cli.commands.service.hooks",
+        "hook",
+        "Manage URLs that make a service check its image at once",
+    ),
     "logs": Lazy("swarmlet.cli.commands.service.logs", "service_logs", "Fetch the logs of a service or task"),
     "rebalance": Lazy(
         "swarmlet.cli.commands.service.change",

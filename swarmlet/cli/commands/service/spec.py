@@ -34,6 +34,7 @@ _HEALTH = {
     "health_start_period": "start_period_ns",
     "health_start_interval": "start_interval_ns",
 }
+SERVICE = {"follow_image": "follow_image_ns"}
 CONTAINER = {
     "hostname": "hostname",
     "init": "init",
@@ -85,6 +86,7 @@ def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
     for ports in given["publish"]:
         spec.endpoint_spec.ports.extend(ports)
     set_rollouts(spec, given)
+    set_given(spec, given, SERVICE)
     task = spec.task_template
     _fill_container(task.container_spec, given, image, args)
     set_resources(task.resources, given)

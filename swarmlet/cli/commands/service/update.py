@@ -19,6 +19,7 @@ from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.commands.service.spec import (
     CONTAINER,
     PLACEMENT,
+    SERVICE,
     Given,
     key_values,
     set_autoscale,
@@ -59,6 +60,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     _update_networks(task, given)
     _update_mode(spec.mode, given)
     set_rollouts(spec, given)
+    set_given(spec, given, SERVICE)
     set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
     if given["publish_add"] or given["publish_rm"]:
         _update_ports(spec.endpoint_spec, given, assigned_ports)

@@ -1,0 +1,246 @@
+"""Follows the tags of services' images on the leader: asks the registries, and rolls new digests out.
+
+A new digest is an ordinary update through `control`, so the service's own update, canary and rollback
+settings apply. What was found, calls of webhooks and backoffs are in the store, for the next leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import (
+    Conflict,
+    NotFound,
+    NotLeader,
+    SwarmletError,
+    Unavailable,
+    UnknownOutcome,
+)
+from swarmlet.control.interface import ControlInterface
+from swarmlet.control.resources.webhooks import editing_tag
+from swarmlet.registry.reference import ImageReference, followed_tag
+from swarmlet.registry.tags import TagCheck
+from swarmlet.store.authors import acting_as, controller
+from swarmlet.store.following import digest_of, interval_of, is_busy, next_check, next_turn
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.util.task_set import TaskSet
+
+CheckTag = Callable[[str, Sequence[bytes], str], Awaitable[TagCheck]]
+"""As `registry.tags.check_tag`."""
+
+FIRST_CHECK_WITHIN: Final = timedelta(seconds=30)
+CHECK_GAP_MIN: Final = timedelta(seconds=1)
+"""Between two checks of a tag that webhooks ask for."""
+BACKOFF_MIN: Final = timedelta(seconds=10)
+BACKOFF_MAX: Final = timedelta(hours=6)
+CHECKS_MAX: Final = 16
+CHECKS_PER_REGISTRY_MAX: Final = 4
+"""So that a registry that does not respond holds up no other."""
+_PLAN_GAP_SECONDS: Final = 0.1
+
+log = structlog.get_logger(__name__)
+
+
+class ImageFollower:
+    def __init__(
+        self, store: Store, control: ControlInterface, check: CheckTag, now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
+        self._control = control
+        self._check_tag = check
+        self._now = now
+        self._seen_at: dict[str, datetime] = {}
+        self._running: set[str] = set()
+        self._wake = asyncio.Event()
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        work = TaskSet()
+        work.begin(self._watch())
+        try:
+            while True:
+                self._wake.clear()
+                await self._forget_unused()
+                due_at = self._begin_checks(work)
+                seconds = None if due_at is None else (due_at - self._now()).total_seconds()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await self._wake.wait()
+                # Planning looks at every tag: once is enough for a burst of changes.
+                await asyncio.sleep(_PLAN_GAP_SECONDS)
+        finally:
+            await work.cancel()
+
+    async def _watch(self) -> None:
+        with self._store.watching(_is_relevant) as watcher:
+            while True:
+                self._wake.set()
+                with suppress(WatchOverflow):
+                    await watcher.next()
+
+    async def _forget_unused(self) -> None:
+        view = self._store.view
+
+        def remove(name: str) -> Callable[[Transaction], None]:
+            def unit(transaction: Transaction) -> None:
+                tag = transaction.view.followed_tags.by_name(name)
+                if tag is not None and not transaction.view.services.count("followed_tag", name):
+                    transaction.delete(pb.FollowedTag, tag.id)
+
+            return unit
+
+        unused = [
+            tag.spec.name
+            for tag in view.followed_tags
+            if not view.services.count("followed_tag", tag.spec.name)
+        ]
+        if unused:
+            with suppress(SwarmletError):
+                await self._store.batch(map(remove, unused))
+
+    def _begin_checks(self, work: TaskSet) -> datetime | None:
+        """Begins the checks that are due, as far as there is room. Returns when the next one is."""
+        view, now = self._store.view, self._now()
+        names: list[str] = view.services.index_keys("followed_tag")
+        self._seen_at = {name: self._seen_at.get(name, now) for name in names}
+        backoffs = {
+            _registry_of(tag.spec.name): until
+            for tag in sorted(view.followed_tags, key=lambda each: each.backoff_until.seconds)
+            if (until := tag.backoff_until.ToDatetime(UTC)) > now
+        }
+        running = Counter(map(_registry_of, self._running))
+        for due_at, name in sorted((self._due_at(name), name) for name in names if name not in self._running):
+            if due_at > now:
+                return min([due_at, *backoffs.values()])
+            registry = _registry_of(name)
+            has_room = running[registry] < CHECKS_PER_REGISTRY_MAX and running.total() < CHECKS_MAX
+            if has_room and registry not in backoffs:
+                running[registry] += 1
+                self._running.add(name)
+                work.begin(self._follow(name))
+        return min(backoffs.values(), default=None)
+
+    def _due_at(self, name: str) -> datetime:
+        services = self._store.view.services.find("followed_tag", name)
+        interval = interval_of(services)
+        tag = self._store.view.followed_tags.by_name(name)
+        if tag is None:
+            return next_turn(name, min(interval, FIRST_CHECK_WITHIN), self._seen_at[name])
+        checked_at = tag.checked_at.ToDatetime(UTC)
+        if checked_at > self._now() + CHECK_GAP_MIN:
+            # By the clock of another leader.
+            return self._now()
+        deferred = set(tag.deferred_service_ids)
+        if tag.pending_calls or any(s.id in deferred and not is_busy(s) for s in services):
+            return checked_at + CHECK_GAP_MIN
+        return next_check(tag, interval)
+
+    async def _follow(self, name: str) -> None:
+        try:
+            await self._check(name)
+        except Exception as error:
+            if not isinstance(error, (NotLeader, Unavailable, UnknownOutcome)):
+                log.exception("following an image failed", image=name)
+            await asyncio.sleep(BACKOFF_MIN.total_seconds())
+        finally:
+            self._running.discard(name)
+            self._wake.set()
+
+    async def _check(self, name: str) -> None:
+        view = self._store.view
+        services = view.services.find("followed_tag", name)
+        if not services:
+            return
+        before = view.followed_tags.by_name(name) or pb.FollowedTag()
+        began = self._now()
+        # A digest that a service is waiting for needs its platforms, so the manifest is read.
+        is_wanted = any(_wants(service, before.digest) and not is_busy(service) for service in services)
+        known = before.digest if before.digest and not is_wanted else ""
+        if not before.digest and len(digests := {digest_of(service.spec) for service in services}) == 1:
+            known = digests.pop()
+        logins = [service.spec.task_template.container_spec.pull_auth for service in services]
+        found = await self._check_tag(name, logins, known)
+        deferred, refusals = [], {}
+        for service in () if found.error else services:
+            try:
+                if not await self._roll_out(service, found):
+                    deferred.append(service.id)
+            except (NotLeader, Unavailable, UnknownOutcome):
+                raise
+            except SwarmletError as error:
+                refusals[service.id] = error.message
+
+        def record(transaction: Transaction) -> None:
+            with editing_tag(transaction, name) as tag:
+                # A call that came during the check may be for a later push.
+                if tag.pending_calls == before.pending_calls and not found.is_rate_limited:
+                    tag.pending_calls = 0
+                tag.checked_at.FromDatetime(began)
+                tag.deferred_service_ids[:] = deferred
+                tag.refusals.clear()
+                tag.refusals.update(refusals)
+                _record(tag, found, interval_of(services), self._now())
+
+        await self._store.update(record)
+        if found.error and found.error != before.error:
+            log.warning("cannot check an image", image=name, reason=found.error)
+
+    async def _roll_out(self, checked: pb.Service, found: TagCheck) -> bool:
+        """Gives the service the digest if it should have it. Returns False if that has to wait."""
+        service = self._store.view.services.get(checked.id)
+        if service is None or followed_tag(service.spec) != followed_tag(checked.spec):
+            return True
+        if not _wants(service, found.digest):
+            return True
+        # A user who changed the image during the check may have a newer one than was found.
+        if found.image is None or is_busy(service) or digest_of(service.spec) != digest_of(checked.spec):
+            return False
+        spec = deepcopy(service.spec)
+        found.image.put_into(spec.task_template)
+        if found.login:
+            spec.task_template.container_spec.pull_auth = found.login
+        request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
+        try:
+            with acting_as(controller("follow-image")):
+                await self._control.update_service(request)
+        except (Conflict, NotFound):
+            return False
+        log.info("rolling out a new image", service=spec.name, image=found.image.name)
+        return True
+
+
+def _wants(service: pb.Service, digest: str) -> bool:
+    return digest != digest_of(service.spec) and digest not in service.rolled_back_digests
+
+
+def _record(tag: pb.FollowedTag, found: TagCheck, interval: timedelta, now: datetime) -> None:
+    tag.error = found.error
+    tag.failures = tag.failures + 1 if found.error else 0
+    tag.ClearField("backoff_until")
+    if found.is_rate_limited:
+        backoff = max(BACKOFF_MIN, min(interval, timedelta(minutes=5))) * (1 << min(tag.failures, 16))
+        seconds = min(found.retry_seconds or backoff.total_seconds(), BACKOFF_MAX.total_seconds())
+        tag.backoff_until.FromDatetime(now + timedelta(seconds=seconds))
+    if found.digest and found.digest != tag.digest:
+        tag.digest = found.digest
+        tag.found_at.FromDatetime(now)
+
+
+def _registry_of(name: str) -> str:
+    return ImageReference.parse(name).host
+
+
+def _is_relevant(change: Change) -> bool:
+    return isinstance(change.current, pb.FollowedTag) or any(
+        isinstance(each, pb.Service) and each.spec.follow_image_ns for each in (change.old, change.new)
+    )

@@ -1,0 +1,93 @@
+"""Checks which digest a tag has now, for services that follow it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Final
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.registry.logins import login_for
+from swarmlet.registry.pinning import PinnedImage, placeable
+from swarmlet.registry.reference import ImageReference
+
+LOGINS_MAX: Final = 3
+TIMEOUT_SECONDS: Final = 90.0
+"""For all logins, and a credential helper that hangs."""
+
+
+@dataclass(frozen=True)
+class TagCheck:
+    digest: str = ""
+    image: PinnedImage | None = None
+    """None if the digest is the known one, or the check failed."""
+    login: bytes = field(default=b"", repr=False)
+    """The credentials that the registry needed: nodes need them too."""
+    error: str = ""
+    is_rate_limited: bool = False
+    retry_seconds: float = 0.0
+
+
+async def check_tag(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
+    """Asks the registry with the services' `logins`; if it denies them, with this host's `docker login`."""
+    result: Future[TagCheck] = Future()
+    result.set_running_or_notify_cancel()
+
+    def work() -> None:
+        try:
+            result.set_result(_check(name, logins, known_digest))
+        except Exception as error:
+            # Without its text, which may have a part of what the registry sent.
+            result.set_result(
+                TagCheck(error=f"the registry's response is not valid ({type(error).__name__})")
+            )
+
+    # Not an executor's thread: that would keep a daemon from stopping until the registry has responded.
+    threading.Thread(target=work, name="registry", daemon=True).start()
+    try:
+        return await asyncio.wait_for(asyncio.wrap_future(result), TIMEOUT_SECONDS)
+    except TimeoutError:
+        return TagCheck(error="the registry or its credential helper does not respond")
+
+
+def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
+    # Its HTTP library takes long to import.
+    from swarmlet.registry.distribution import (
+        Credentials,
+        RateLimited,
+        RegistryDenied,
+        RegistryError,
+        look_up,
+    )
+
+    denial = ""
+    try:
+        for login in _candidates(name, logins):
+            try:
+                found = look_up(
+                    ImageReference.parse(name), Credentials.from_header(login), known_digest=known_digest
+                )
+            except RegistryDenied as error:
+                denial = str(error)
+                continue
+            image = PinnedImage(f"{name}@{found.digest}", placeable(found.platforms))
+            return TagCheck(found.digest, None if found.digest == known_digest else image, login)
+    except RateLimited as error:
+        return TagCheck(error=str(error), is_rate_limited=True, retry_seconds=error.retry_seconds)
+    except (RegistryError, SwarmletError) as error:
+        return TagCheck(error="; ".join(filter(None, (denial, str(error)))))
+    return TagCheck(
+        error=f'{denial}: update the service with --with-registry-auth, or run "docker login" as root on '
+        "every manager"
+    )
+
+
+def _candidates(name: str, logins: Sequence[bytes]) -> Iterator[bytes]:
+    """The host's login is only looked for when the others were denied."""
+    own = [*dict.fromkeys(filter(None, logins))][:LOGINS_MAX] or [b""]
+    yield from own
+    if (hosts := login_for(name)) and hosts not in own:
+        yield hosts
