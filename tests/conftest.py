@@ -10,7 +10,19 @@ import pytest
 import structlog
 
 UNIT = Path(__file__).with_name("unit")
-COVERING = ("api", "cli", "control", "dispatcher", "engineapi", "manager", "runtime", "store")
+COVERING = (
+    "agent",
+    "api",
+    "ca",
+    "cli",
+    "control",
+    "engineapi",
+    "manager",
+    "network",
+    "raft",
+    "runtime",
+    "store",
+)
 """Unit tests that run most of the packages whose coverage is checked."""
 ON_DEMAND = ("deploy", "ipvs", "slow", "vm")
 """Markers of tests that take many minutes: they run only where `-m` names them."""

@@ -90,7 +90,8 @@ step "tests"
 jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
 # Coverage of what it is asked of below alone: the rest runs faster without.
 "${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
-  --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager |
+  --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
+  --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
 
 for package in "api" "store" "manager/orchestrator" "manager/scheduler" "manager/allocator"; do

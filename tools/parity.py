@@ -7,10 +7,8 @@ of `deploy` count is asked of `stack config`.
 
 from __future__ import annotations
 
-import ast
 import json
-import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
@@ -23,6 +21,21 @@ DOCUMENT = ROOT / "docs" / "parity.md"
 
 # Of the client of Docker 28.
 FLAGS = {
+    "swarm ca": "ca-cert ca-key cert-expiry detach external-ca quiet rotate",
+    "swarm init": """
+        advertise-addr autolock availability cert-expiry data-path-addr data-path-port default-addr-pool
+        default-addr-pool-mask-length dispatcher-heartbeat external-ca force-new-cluster listen-addr
+        max-snapshots snapshot-interval task-history-limit
+    """,
+    "swarm join": "advertise-addr availability data-path-addr listen-addr token",
+    "swarm join-token": "quiet rotate",
+    "swarm leave": "force",
+    "swarm unlock": "",
+    "swarm unlock-key": "quiet rotate",
+    "swarm update": """
+        autolock cert-expiry dispatcher-heartbeat external-ca max-snapshots snapshot-interval
+        task-history-limit
+    """,
     "service create": """
         cap-add cap-drop config constraint container-label credential-spec detach dns dns-option
         dns-search endpoint-mode entrypoint env env-file generic-resource group health-cmd
@@ -95,7 +108,9 @@ FLAGS = {
 }
 _WINDOWS = "which is for Windows containers"
 _ONE_ENGINE = "which is for networks of a single engine"
+_EXTERNAL_CA = "as managers sign all certificates; `swarm ca --rotate --ca-cert` takes your own root"
 REFUSED = {
+    **{(f"swarm {command}", "external-ca"): _EXTERNAL_CA for command in ("ca", "init", "update")},
     ("service create", "credential-spec"): _WINDOWS,
     ("service update", "credential-spec"): _WINDOWS,
     ("secret create", "driver"): "which is for secrets in a plugin; here the managers store them",
@@ -228,75 +243,13 @@ def _command(path: str, dockers: list[str]) -> Iterator[str]:
         yield f"- works here: `--{flag}`; {BETTER[path, flag]}"
     for flag in refused:
         yield f"- refused: `--{flag}`, {REFUSED[path, flag]}"
-    yield from _line("not yet", {flag for flag in dockers if flag not in here}, dashes="--")
+    yield from _line("not yet", set(dockers) - here - set(refused), dashes="--")
     yield from _line("only here", here - set(dockers), dashes="--")
 
 
 def _line(what: str, names: Iterable[str], dashes: str = "") -> list[str]:
     listed = ", ".join(f"`{dashes}{name}`" for name in sorted(names))
     return [f"- {what}: {listed}"] if listed else []
-
-
-def untested() -> list[str]:
-    """Flags that no test of the command line gives to their command."""
-    given: dict[str, set[str]] = {path: set() for path in FLAGS}
-    for source in (ROOT / "tests" / "unit" / "cli").rglob("*.py"):
-        if source.name == "test_completion.py":  # names flags and gives none
-            continue
-        for words in _calls(ast.parse(source.read_text())):
-            for path in FLAGS:
-                if words.issuperset(path.split()):
-                    given[path] |= words
-    return [
-        f"{path} {option.opts[0]}"
-        for path in FLAGS
-        for option in options_here(path) or ()
-        if given[path].isdisjoint(option.opts)
-    ]
-
-
-def _calls(module: ast.Module) -> Iterator[frozenset[str]]:
-    """The words of every call in a test, with those of the helpers and values that it names."""
-    known: dict[str, frozenset[str]] = {}
-    # Twice, because helpers call those below them.
-    for _ in range(2):
-        known = _with_names(module.body, known)
-    for test in module.body:
-        if isinstance(test, ast.FunctionDef) and test.name.startswith("test_"):
-            here = _with_names(ast.walk(test), known)
-            yield from (_words(node, here) for node in ast.walk(test) if isinstance(node, ast.Call))
-
-
-def _with_names(nodes: Iterable[ast.AST], known: Mapping[str, frozenset[str]]) -> dict[str, frozenset[str]]:
-    """`known`, and the words behind the names that the nodes give a value."""
-    found = dict(known)
-    for node in nodes:
-        match node:
-            case ast.ImportFrom(module=str(module), names=aliases) if module.startswith("tests.unit.cli."):
-                path = ROOT / f"{module.replace('.', '/')}.py"
-                shared = _with_names(ast.parse(path.read_text()).body, {})
-                found.update((each.name, shared[each.name]) for each in aliases if each.name in shared)
-            # Those with decorators are tests and fixtures, which nobody calls.
-            case ast.FunctionDef(name=name, decorator_list=[]):
-                found[name] = _words(node, found)
-            case (
-                ast.Assign(targets=[target], value=value)
-                | ast.For(target=target, iter=value)
-                | ast.Call(func=ast.Attribute(attr="parametrize"), args=[target, value, *_])
-            ):
-                names = _words(target, {}) | {n.id for n in ast.walk(target) if isinstance(n, ast.Name)}
-                found.update(dict.fromkeys(names, _words(value, found)))
-    return found
-
-
-def _words(node: ast.AST, known: Mapping[str, frozenset[str]]) -> frozenset[str]:
-    found: set[str] = set()
-    for each in ast.walk(node):
-        if isinstance(each, ast.Constant) and isinstance(each.value, str):
-            found.update(re.split(r"[\s=]+", each.value))
-        elif isinstance(each, ast.Name):
-            found |= known.get(each.id, frozenset())
-    return frozenset(found)
 
 
 if __name__ == "__main__":

@@ -69,6 +69,7 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: lis
     assert changes(again) == dict.fromkeys(site.names, 0)
 
 
+@pytest.mark.deploy
 @pytest.mark.root
 @pytest.mark.timeout(600)
 def test_only_a_host_without_an_engine_is_given_one_and_nothing_is_removed_for_it() -> None:

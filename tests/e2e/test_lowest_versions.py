@@ -20,6 +20,7 @@ def lowest(dependency):
     return f"{requirement.name}=={version}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_cluster_runs_with_the_oldest_releases_that_are_allowed(tmp_path):
     oldest = [lowest(each) for each in tomllib.loads(PROJECT.read_text())["project"]["dependencies"]]

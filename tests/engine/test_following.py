@@ -19,19 +19,12 @@ from tests.freeport import free_port
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(300)]
 
-STACK = """
-services:
-  web:
-    image: {image}
-    ports: ["{port}:8000"]
-    healthcheck: {{test: wget -q -O /dev/null http://127.0.0.1:8000/, interval: 1s, retries: 30}}
-    deploy:
-      replicas: 2
-      update_config: {{order: start-first, failure_action: rollback, monitor: 1s}}
-      rollback_config: {{order: start-first, monitor: 1s}}
-    x-swarmlet:
-      follow_image: 24h
+FLAGS = """
+    --name web --replicas 2 --follow-image 24h --with-registry-auth
+    --health-interval 1s --health-retries 30 --update-failure-action rollback
+    --update-order start-first --update-monitor 1s --rollback-order start-first --rollback-monitor 1s
 """
+HEALTH = "--health-cmd=wget -q -O /dev/null http://127.0.0.1:8000/"
 
 
 def serving(text):
@@ -53,7 +46,7 @@ async def test_a_push_is_rolled_out_and_a_broken_one_is_rolled_back(
         base = example.image()
 
         def service():
-            return json.loads(lab.swarmlet("service", "inspect", "shop_web"))[0]
+            return json.loads(lab.swarmlet("service", "inspect", "web"))[0]
 
         def push(registry, change, state):
             began = time.time()
@@ -69,10 +62,11 @@ async def test_a_push_is_rolled_out_and_a_broken_one_is_rolled_back(
 
         with running_registry(engine_url, tmp_path, address) as registry:
             registry.push(change=serving("one"), base=base)
-            (tmp_path / "stack.yml").write_text(STACK.format(image=registry.image, port=port))
-            lab.swarmlet("stack", "deploy", "--with-registry-auth", "-c", str(tmp_path / "stack.yml"), "shop")
+            lab.swarmlet(
+                "service", "create", *FLAGS.split(), HEALTH, f"--publish={port}:8000", registry.image
+            )
             lab.until(lambda: service()["FollowStatus"]["Message"] == "up to date", "the first check")
-        hook = lab.swarmlet("service", "hook", "create", "shop_web").split()[0]
+        hook = lab.swarmlet("service", "hook", "create", "web").split()[0]
         url = f"http://{lab.status()['manager1']['address']}:{port}/"
 
         with running_registry(engine_url, tmp_path, address, notify=hook) as registry:
@@ -87,10 +81,10 @@ async def test_a_push_is_rolled_out_and_a_broken_one_is_rolled_back(
             (await asyncio.to_thread(urllib.request.urlopen, hook, b"", 30)).close()
             lab.until(lambda: service()["FollowStatus"] != before["FollowStatus"], "another check")
             assert service()["Version"] == before["Version"]
-            assert "was rolled back" in lab.swarmlet("service", "inspect", "--pretty", "shop_web")
+            assert "was rolled back" in lab.swarmlet("service", "inspect", "--pretty", "web")
 
-        (listed,) = lab.rows("service", "hook", "ls", "shop_web")
+        (listed,) = lab.rows("service", "hook", "ls", "web")
         lab.swarmlet("service", "hook", "rm", listed["ID"])
         assert lab.swarmlet("service", "hook", "ls", "--quiet") == ""
-        lab.swarmlet("service", "update", "--detach", "--follow-image", "0", "shop_web")
+        lab.swarmlet("service", "update", "--detach", "--follow-image", "0", "web")
         assert "FollowStatus" not in service()

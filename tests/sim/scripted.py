@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import permutations
+from typing import Any
 from unittest import mock
 
 from swarmlet.api import pb
@@ -329,4 +330,13 @@ def scripted(names: str, *, members: str = "", settings: RaftSettings | None = N
     group: Group | None = None
     with mock.patch.object(EngineState, "now", lambda _: group.now if group is not None else 1000.0):
         group = Group(names, members=members, settings=settings)
+        yield group
+
+
+@contextmanager
+def led_by_a(names: str, **options: Any) -> Iterator[Group]:
+    """A group whose first member has been elected by all, and has told them so."""
+    with scripted(names, **options) as group:
+        group.elect("a", names[1:])
+        group.talk(names)
         yield group

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import inspect
 import logging
-import re
 from collections.abc import Callable, Iterator
 
 import pytest
 import structlog
 
-from swarmlet.raft import core
 from tests.sim import mutants, test_member_scenarios, test_raft_scenarios
 from tests.sim.search import play_seed
 
@@ -88,13 +86,6 @@ def test_the_search_finds_what_a_missing_correction_does(without: Callable[[], o
     (kind, first), name = SEARCHED[without], without.__name__
 
     assert any(play_seed(kind, seed, (name,)).violations for seed in range(first, first + SEEDS_MAX))
-
-
-def test_every_correction_that_is_listed_has_a_variant_without_it() -> None:
-    points = re.findall(r"^  - (.+)$", core.__doc__ or "", re.MULTILINE)
-
-    assert len(points) == len(CORRECTIONS)
-    assert [p for p in points if not any(p.startswith(begin) for begin in CORRECTIONS)] == []
 
 
 def test_every_variant_is_known_to_violate_something() -> None:

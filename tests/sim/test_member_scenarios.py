@@ -22,16 +22,14 @@ from tests.sim import mutants
 from tests.sim.clock import run_virtually
 from tests.sim.disks import Disk
 from tests.sim.raftworld import World
-from tests.sim.scripted import Group, scripted
+from tests.sim.scripted import Group, led_by_a, scripted
 
 Scenario = Callable[[], list[str]]
 REMOVE, RESET = pb.MembershipChange.REMOVE, pb.MembershipChange.RESET
 
 
 def a_change_of_members_outlives_its_entry() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         group.change("a", REMOVE, "c")
         group.players["a"].round()
         group.lose()
@@ -74,9 +72,7 @@ def those_without_a_vote_make_a_leader() -> list[str]:
 
 
 def what_is_left_of_a_group_leads_the_one_that_was_made_anew() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         group.lose()
         group.crash("b")
         change = pb.MembershipChange(
@@ -211,9 +207,7 @@ def _start_unnoticed(group: Group, name: str) -> None:
 
 
 def a_new_leader_answers_reads_from_the_past() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         group.lose()
         reported = group.propose("a", b"1")
         group.players["a"].round()
@@ -254,9 +248,7 @@ def a_manager_that_never_came_stops_all_writes() -> list[str]:
 
 
 def an_entry_that_nobody_can_read_keeps_a_manager_from_starting() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         core = group.core("b")
         entry = pb.LogEntry(index=core.last_index + 1, term=core.term, command=MEMBERSHIP + b"\xff\xff")
         append = pb.AppendEntries(prev_index=core.last_index, prev_term=core.term, entries=[entry])

@@ -22,16 +22,14 @@ from tests.sim import mutants
 from tests.sim.clock import run_virtually
 from tests.sim.raft_final_checks import check, settle
 from tests.sim.raftworld import World
-from tests.sim.scripted import Group, scripted
+from tests.sim.scripted import Group, led_by_a, scripted
 
 Scenario = Callable[[], list[str]]
 ADD, REMOVE = pb.MembershipChange.ADD, pb.MembershipChange.REMOVE
 
 
 def s1_a_late_ack_makes_the_leader_send_again_and_the_follower_drop_what_it_confirmed() -> list[str]:
-    with scripted("abc") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 2):
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 2):
         group.lose()
         for number in range(8):
             group.propose("a", b"%d" % number)
@@ -51,9 +49,7 @@ def s1_a_late_ack_makes_the_leader_send_again_and_the_follower_drop_what_it_conf
 
 
 def s2_an_ack_of_a_former_term_counts_for_other_entries() -> list[str]:
-    with scripted("abcde") as group:
-        group.elect("a", "bcde")
-        group.talk("abcde")
+    with led_by_a("abcde") as group:
         group.lose()
         for number in range(5):
             group.propose("a", b"old %d" % number)
@@ -81,9 +77,7 @@ def s2_an_ack_of_a_former_term_counts_for_other_entries() -> list[str]:
 
 
 def s3_a_commit_index_covers_entries_that_were_never_compared() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         common = group.core("a").last_index
         common_term = group.core("a").term
         for number in range(3):
@@ -106,9 +100,7 @@ def s3_a_commit_index_covers_entries_that_were_never_compared() -> list[str]:
 
 
 def s4_a_conflicting_tail_is_never_repaired() -> list[str]:
-    with scripted("abc") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 2):
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 2):
         for number in range(6):
             group.propose("a", b"uncommitted %d" % number)
         group.players["a"].round()
@@ -124,9 +116,7 @@ def s4_a_conflicting_tail_is_never_repaired() -> list[str]:
 
 
 def s5_a_leader_that_is_alone_removes_everybody_else() -> list[str]:
-    with scripted("abcde") as group:
-        group.elect("a", "bcde")
-        group.talk("abcde")
+    with led_by_a("abcde") as group:
         for other in "bcde":
             group.change("a", REMOVE, other)
         group.propose("a", b"alone")
@@ -141,9 +131,7 @@ def s5_a_leader_that_is_alone_removes_everybody_else() -> list[str]:
 
 
 def s6_a_caller_is_never_answered() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         reported = group.propose("a", b"1")
         group.players["a"].round()
         group.lose()
@@ -156,9 +144,7 @@ def s6_a_caller_is_never_answered() -> list[str]:
 
 
 def s6_a_caller_is_told_that_it_was_not_done_and_it_is() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         group.propose("a", b"1")
         group.players["a"].round()
         group.deliver("a", "b")
@@ -182,9 +168,7 @@ def s7_an_entry_that_fails_stops_every_manager() -> list[str]:
 
 
 def s8_a_snapshot_with_a_part_missing_is_taken_up() -> list[str]:
-    with scripted("abc", settings=RaftSettings(snapshot_chunk_bytes=48)) as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc", settings=RaftSettings(snapshot_chunk_bytes=48)) as group:
         for number in range(40):
             group.propose("a", b"operation %d" % number)
         group.talk("ab")
@@ -224,9 +208,7 @@ def s9_a_vote_that_comes_twice_counts_twice() -> list[str]:
 
 
 def s13_a_caller_gets_the_answer_of_another() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         group.propose("a", b"mine")
         group.propose("a", b"mine too")
         group.players["a"].round()
@@ -240,9 +222,7 @@ def s13_a_caller_gets_the_answer_of_another() -> list[str]:
 
 
 def figure_8_an_entry_of_a_former_term_is_committed_by_counting() -> list[str]:
-    with scripted("abcde") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 1):
-        group.elect("a", "bcde")
-        group.talk("abcde")
+    with led_by_a("abcde") as group, mock.patch.object(leader, "APPEND_ENTRIES_MAX", 1):
         group.lose()
         group.propose("a", b"old")
         group.players["a"].round()
@@ -272,9 +252,7 @@ def figure_8_an_entry_of_a_former_term_is_committed_by_counting() -> list[str]:
 
 
 def a_manager_that_hears_nobody_deposes_the_leader() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         term = group.core("a").term
         for _ in range(40):
             group.posted["a", "c"].clear()
@@ -289,9 +267,7 @@ def a_manager_that_hears_nobody_deposes_the_leader() -> list[str]:
 
 
 def a_manager_that_does_not_hear_the_leader_deposes_it() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         term = group.core("a").term
         for _ in range(40):
             group.posted["a", "c"].clear()
@@ -305,9 +281,7 @@ def a_manager_that_does_not_hear_the_leader_deposes_it() -> list[str]:
 
 
 def a_manager_that_returns_deposes_the_leader() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         term = group.core("a").term
         for _ in range(60):
             group.pass_time(0.1)
@@ -320,9 +294,7 @@ def a_manager_that_returns_deposes_the_leader() -> list[str]:
 
 
 def a_leader_that_is_cut_off_goes_on_leading() -> list[str]:
-    with scripted("abc") as group:
-        group.elect("a", "bc")
-        group.talk("abc")
+    with led_by_a("abc") as group:
         for _ in range(30):
             group.pass_time(0.1)
             group.players["a"].round()

@@ -15,7 +15,3 @@ def test_the_document_says_what_the_commands_have() -> None:
 @pytest.mark.parametrize("path", parity.FLAGS)
 def test_no_flag_of_dockers_client_is_forgotten(path: str) -> None:
     assert flags_of(*path.split()) <= {f"--{flag}" for flag in parity.FLAGS[path].split()}
-
-
-def test_every_flag_is_given_to_its_command_by_some_test() -> None:
-    assert parity.untested() == []

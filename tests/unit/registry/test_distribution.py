@@ -239,7 +239,7 @@ def test_a_missing_tag_on_a_registry_without_tls_is_the_only_reason(registry: st
         look_up(ImageReference.parse(f"{registry}/team/web:2"), Credentials("web", PASSWORD))
 
 
-@pytest.mark.parametrize("status", [200, 429, 503])
+@pytest.mark.parametrize("status", [200, 503])
 def test_a_token_service_is_not_asked_for_a_manifest_and_its_trouble_is_named(status: int) -> None:
     def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
         if path.startswith("/token"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -24,9 +25,27 @@ from tests.unit.manager.dispatcher.fakes import (
 DRAINING = pb.ENDPOINT_STATE_DRAINING
 
 
-async def _settle() -> None:
-    """Long enough for everything that does not wait for a confirmation."""
+@pytest.fixture
+async def connect():
+    """Connects a node's agent to a dispatcher, until the test ends."""
+    async with AsyncExitStack() as agents:
+
+        async def connected(dispatcher, node, **options):
+            agent = await FakeAgent(dispatcher, node.id, **options).connect()
+            agents.push_async_callback(agent.close)
+            return agent
+
+        yield connected
+
+
+async def assert_held_back(agent, task):
+    # Long enough for everything that does not wait for a confirmation.
     await asyncio.sleep(0.1)
+    assert agent.desired(task.id) == pb.TASK_STATE_RUNNING
+
+
+async def until_stopped(agent, task):
+    await agent.until(lambda: agent.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
 
 
 def _world() -> tuple[Store, pb.Node, pb.Node, pb.Service, pb.Task]:
@@ -46,34 +65,30 @@ async def _set_state(store: Store, node_id: str, state: pb.NodeState.ValueType) 
     await store.update(edit)
 
 
-async def test_task_leaves_the_balancer_before_it_is_stopped() -> None:
+async def test_task_leaves_the_balancer_before_it_is_stopped(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b)
         other.confirms = False
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         for agent in (own, other):
             await agent.until(
                 lambda agent=agent: agent.endpoint_states(service.id)[task.id] == DRAINING  # type: ignore[misc]
             )
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        await assert_held_back(own, task)
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-
-        await own.close()
-        await other.close()
+        await until_stopped(own, task)
 
 
-async def test_no_task_is_stopped_early_because_its_leader_was_replaced() -> None:
+async def test_no_task_is_stopped_early_because_its_leader_was_replaced(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b)
         other.confirms = False
         # What the agents are told waits until the leadership is over.
         for _ in range(20):
@@ -83,93 +98,80 @@ async def test_no_task_is_stopped_early_because_its_leader_was_replaced() -> Non
 
     await own.until(lambda: own.error is not None)
     assert own.desired(task.id) == pb.TASK_STATE_RUNNING
-    await own.close()
-    await other.close()
 
 
-async def test_an_agent_that_never_confirms_holds_a_shutdown_up_only_for_a_while() -> None:
+async def test_an_agent_that_never_confirms_holds_a_shutdown_up_only_for_a_while(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store, confirm_wait_seconds=0.3) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        stuck = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        own = await connect(dispatcher, a)
+        stuck = await connect(dispatcher, b, confirms=False)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await until_stopped(own, task)
 
         assert not stuck.confirms
-        await own.close()
-        await stuck.close()
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_a_node_that_went_among_too_many_changes_holds_nothing_up(
-    monkeypatch: pytest.MonkeyPatch, is_removed: bool
+    connect, monkeypatch: pytest.MonkeyPatch, is_removed: bool
 ) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b, confirms=False)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        await assert_held_back(own, task)
 
         monkeypatch.setattr(watch, "QUEUE_CHANGES_MAX", 0)
         if is_removed:
             await store.update(lambda transaction: transaction.delete(pb.Node, b.id))
         else:
             await _set_state(store, b.id, pb.NODE_STATE_DOWN)
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await until_stopped(own, task)
         await other.until(lambda: isinstance(other.error, NotFound if is_removed else Unavailable))
 
-        await own.close()
-        await other.close()
 
-
-async def test_a_node_that_is_down_holds_nothing_up() -> None:
+async def test_a_node_that_is_down_holds_nothing_up(connect) -> None:
     a, b = a_node("a"), a_node("b", state=pb.NODE_STATE_DOWN)
     service = a_published_service()
     task = a_serving_task(service, a.id)
     store = make_store(a, b, service, task)
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
+        own = await connect(dispatcher, a)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
 
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
+        await until_stopped(own, task)
 
 
-async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_confirmed() -> None:
+async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_confirmed(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        other = await connect(dispatcher, b, confirms=False)
         other.confirm()
         await _set_state(store, a.id, pb.NODE_STATE_DOWN)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         await other.until(lambda: task.id not in other.endpoint_states(service.id))
-        own = await FakeAgent(dispatcher, a.id).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        own = await connect(dispatcher, a)
+        await assert_held_back(own, task)
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-
-        await own.close()
-        await other.close()
+        await until_stopped(own, task)
 
 
-async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up() -> None:
+async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up(connect) -> None:
     store, a, b, service, task = _world()
     following = a_serving_task(service, a.id, slot=3)
     await store.update(lambda tx: tx.create(following))
 
     async with leading(store, confirm_wait_seconds=0.3) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b, confirms=False)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await until_stopped(own, task)
         assert set(dispatcher.draining.slow_nodes) == {b.id}
 
         other.confirm()
@@ -180,155 +182,131 @@ async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up() -> None:
         assert own.desired(following.id) == pb.TASK_STATE_RUNNING
 
         other.confirm()
-        await own.until(lambda: own.desired(following.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
-        await other.close()
+        await until_stopped(own, following)
 
 
-async def test_a_node_that_comes_late_has_the_whole_time_to_confirm() -> None:
+async def test_a_node_that_comes_late_has_the_whole_time_to_confirm(connect) -> None:
     store, a, b, _, task = _world()
     wait_seconds = 0.3
 
     async with leading(store, confirm_wait_seconds=wait_seconds) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
+        own = await connect(dispatcher, a)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         await asyncio.sleep(1.5 * wait_seconds)
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        other = await connect(dispatcher, b, confirms=False)
         assert own.desired(task.id) == pb.TASK_STATE_RUNNING
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
+        await until_stopped(own, task)
         assert not dispatcher.draining.slow_nodes
-        await own.close()
-        await other.close()
 
 
-async def test_a_new_leader_holds_a_shutdown_back_also_from_a_node_that_is_down() -> None:
+async def test_a_new_leader_holds_a_shutdown_back_also_from_a_node_that_is_down(connect) -> None:
     store, a, b, _, task = _world()
     await _set_state(store, a.id, pb.NODE_STATE_DOWN)
 
     async with leading(store) as dispatcher:
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
-        own = await FakeAgent(dispatcher, a.id).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        other = await connect(dispatcher, b, confirms=False)
+        own = await connect(dispatcher, a)
+        await assert_held_back(own, task)
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-
-        await own.close()
-        await other.close()
+        await until_stopped(own, task)
 
 
-async def test_a_task_of_a_removed_service_leaves_the_balancers_first_too() -> None:
+async def test_a_task_of_a_removed_service_leaves_the_balancers_first_too(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b, confirms=False)
         other.confirm()
         await store.update(lambda tx: tx.delete(pb.Service, service.id))
         await change_task(store, task.id, desired=pb.TASK_STATE_REMOVE)
         await other.until(lambda: service.id not in other.services)
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        await assert_held_back(own, task)
 
         other.confirm()
         await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_REMOVE)
 
-        await own.close()
-        await other.close()
 
-
-async def test_a_task_without_published_ports_is_stopped_at_once() -> None:
+async def test_a_task_without_published_ports_is_stopped_at_once(connect) -> None:
     a, b = a_node("a"), a_node("b")
     service = a_service()
     task = a_task(service, node_id=a.id)
     store = make_store(a, b, service, task)
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
+        own = await connect(dispatcher, a)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
 
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
+        await until_stopped(own, task)
 
 
-async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_own_table() -> None:
+async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_own_table(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as first:
-        own = await FakeAgent(first, a.id).connect()
-        other = await FakeAgent(first, b.id, confirms=False).connect()
+        own = await connect(first, a)
+        other = await connect(first, b, confirms=False)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         await own.until(lambda: own.endpoint_states(service.id)[task.id] == DRAINING)
     await own.close()
     await other.close()
 
     async with leading(store) as second:
-        own = await FakeAgent(second, a.id).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
-        other = await FakeAgent(second, b.id, confirms=False).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        own = await connect(second, a)
+        await assert_held_back(own, task)
+        other = await connect(second, b, confirms=False)
+        await assert_held_back(own, task)
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
-        await other.close()
+        await until_stopped(own, task)
 
 
-async def test_a_new_leader_waits_too_when_the_only_service_was_removed() -> None:
+async def test_a_new_leader_waits_too_when_the_only_service_was_removed(connect) -> None:
     store, a, b, service, task = _world()
     await store.update(lambda tx: tx.delete(pb.Service, service.id))
     await change_task(store, task.id, desired=pb.TASK_STATE_REMOVE)
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
-        other = await FakeAgent(dispatcher, b.id, confirms=False).connect()
-        await _settle()
-        assert own.desired(task.id) == pb.TASK_STATE_RUNNING
+        own = await connect(dispatcher, a)
+        await assert_held_back(own, task)
+        other = await connect(dispatcher, b, confirms=False)
+        await assert_held_back(own, task)
 
         other.confirm()
         await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_REMOVE)
-        await own.close()
-        await other.close()
 
 
-async def test_a_new_leader_does_not_wait_for_ever_for_nodes_that_do_not_return() -> None:
+async def test_a_new_leader_does_not_wait_for_ever_for_nodes_that_do_not_return(connect) -> None:
     store, a, _, _, task = _world()
     await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
 
     async with leading(store, heartbeat_seconds=0.1) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
+        own = await connect(dispatcher, a)
 
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
+        await until_stopped(own, task)
 
 
-async def test_a_session_that_begins_in_between_does_not_learn_of_the_shutdown_early() -> None:
+async def test_a_session_that_begins_in_between_does_not_learn_of_the_shutdown_early(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
-        other = await FakeAgent(dispatcher, b.id).connect()
+        other = await connect(dispatcher, b)
         other.confirms = False
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         await other.until(lambda: other.endpoint_states(service.id)[task.id] == DRAINING)
 
-        own = await FakeAgent(dispatcher, a.id).connect()
+        own = await connect(dispatcher, a)
         assert own.desired(task.id) == pb.TASK_STATE_RUNNING
 
         other.confirm()
-        await own.until(lambda: own.desired(task.id) == pb.TASK_STATE_SHUTDOWN)
-        await own.close()
-        await other.close()
+        await until_stopped(own, task)
 
 
-async def test_a_task_of_before_an_update_keeps_its_own_target_port() -> None:
+async def test_a_task_of_before_an_update_keeps_its_own_target_port(connect) -> None:
     node = a_node()
     service = a_published_service()
     old = a_serving_task(service, node.id)
@@ -336,14 +314,13 @@ async def test_a_task_of_before_an_update_keeps_its_own_target_port() -> None:
     store = make_store(node, service, old)
 
     async with leading(store) as dispatcher:
-        agent = await FakeAgent(dispatcher, node.id).connect()
+        agent = await connect(dispatcher, node)
 
         endpoint = agent.services[service.id].endpoints[0]
         assert [p.target_port for p in endpoint.ports] == [80]
-        await agent.close()
 
 
-async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now() -> None:
+async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now(connect) -> None:
     """Those of older versions know a target port by its published port alone."""
     node = a_node()
     service = a_published_service()
@@ -353,19 +330,18 @@ async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now() -> N
     store = make_store(node, service, old)
 
     async with leading(store) as dispatcher:
-        agent = await FakeAgent(dispatcher, node.id).connect()
+        agent = await connect(dispatcher, node)
 
         endpoint = agent.services[service.id].endpoints[0]
         assert {p.published_port: p.target_port for p in endpoint.ports} == {8081: 80, 8080: 80}
-        await agent.close()
 
 
-async def test_a_node_that_has_to_be_told_nothing_holds_nothing_up() -> None:
+async def test_a_node_that_has_to_be_told_nothing_holds_nothing_up(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store) as dispatcher:
-        own = await FakeAgent(dispatcher, a.id).connect()
-        other = await FakeAgent(dispatcher, b.id).connect()
+        own = await connect(dispatcher, a)
+        other = await connect(dispatcher, b)
         session = dispatcher.sessions.get(b.id)
         assert session is not None
         other.confirms = False
@@ -375,5 +351,3 @@ async def test_a_node_that_has_to_be_told_nothing_holds_nothing_up() -> None:
         assert task.id in dispatcher.draining
 
         await own.until(lambda: task.id not in dispatcher.draining)
-        await own.close()
-        await other.close()
