@@ -73,7 +73,7 @@ async def test_a_push_is_rolled_out_and_a_broken_one_is_rolled_back(
             async with LoadGenerator([url], rate=40) as load:
                 await asyncio.to_thread(push, registry, serving("two"), "completed")
                 await asyncio.to_thread(push, registry, 'CMD ["sh", "-c", "exit 3"]', "rollback_completed")
-            assert (load.outcome.failed, load.outcome.reasons()) == (0, "")
+            assert load.outcome.failed == 0, load.outcome.reasons()
             assert load.outcome.total > 0
             assert [*(await fetch(url)).bodies] == ["two"]
 
