@@ -9,24 +9,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
+from itertools import islice
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 from uuid import uuid4
 
 import docker
 from docker.types import RestartPolicy, ServiceMode
 
-from benchmarks.harness import Board, Report, any_engine, create, fresh_lab, remove, run, service_spec
+from benchmarks.harness import Report, any_engine, create, fresh_lab, remove, run, service_spec
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
+T = TypeVar("T")
+
 COMMAND = ("sleep", "3600")
-POLL_SECONDS = 0.02
-# Beside the lab's managers, which have addresses of their own.
+POLL_SECONDS = 0.5
 _SWARM_BRIDGE = "docker_gwbridge"
+# Beside the lab's managers, which have addresses of their own.
 SWARM_ADDRESS = "127.0.0.1:23777"
 
 
@@ -52,31 +55,33 @@ async def until_in_thread(true: Callable[[], bool]) -> None:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def by_docker(client: Any, image: str, replicas: int) -> float:
-    """Seconds from the call of the engine's API until it says that all tasks run."""
+async def time_starts(client: Any, replicas: int, make: Callable[[], Awaitable[T]]) -> tuple[T, float]:
+    """The result of `make`, and the seconds from its call until the engine has started so many containers.
 
+    By the engine's events, so that both sides are measured alike.
+    """
+    with closing(client.events(filters={"type": "container", "event": "start"}, decode=True)) as events:
+        began = monotonic()
+        made = await make()
+        await asyncio.to_thread(lambda: list(islice(events, replicas)))
+        return made, monotonic() - began
+
+
+async def by_docker(client: Any, image: str, replicas: int) -> float:
     def make() -> Any:
         return client.services.create(
             image, list(COMMAND), mode=ServiceMode("replicated", replicas), restart_policy=RestartPolicy()
         )
 
-    def running(service: Any) -> int:
-        return sum(task["Status"]["State"] == "running" for task in service.tasks())
-
-    began = monotonic()
-    service = await asyncio.to_thread(make)
-    await until_in_thread(lambda: running(service) >= replicas)
-    took = monotonic() - began
+    service, took = await time_starts(client, replicas, lambda: asyncio.to_thread(make))
     await asyncio.to_thread(service.remove)
     await until_in_thread(lambda: not _containers_of(client, f"com.docker.swarm.service.id={service.id}"))
     return took
 
 
-async def by_swarmlet(lab: Lab, board: Board, client: Any, image: str, replicas: int) -> float:
+async def by_swarmlet(lab: Lab, client: Any, image: str, replicas: int) -> float:
     spec = service_spec(f"sleepers-{uuid4().hex[:6]}", [image, *COMMAND], replicas=replicas)
-    began = monotonic()
-    service_id = await create(lab, spec)
-    took = await board.until(lambda: len(board.running(service_id)) >= replicas) - began
+    service_id, took = await time_starts(client, replicas, lambda: create(lab, spec))
     await remove(lab, service_id)
     owners = [f"{OWNER_LABEL}={node.node_id}" for node in lab.layout.nodes]
     for owner in owners:
@@ -97,15 +102,17 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 
 async def _compare(options: argparse.Namespace, report: Report) -> None:
-    image = await asyncio.to_thread(example.image)
+    name = await asyncio.to_thread(example.image)
     ours: list[float] = []
     theirs: list[float] = []
     with engine_as_swarm() as client:
-        async with fresh_lab(managers=options.managers, runtime="docker") as lab, Board(lab) as board:
+        # By its id, which neither side pulls: Docker waits 15 s for a registry that does not respond.
+        image = client.images.get(name).id
+        async with fresh_lab(managers=options.managers, runtime="docker") as lab:
             # One uncounted round each: caches, and the engine's own networks.
             for number in range(options.rounds + 1):
                 theirs_took = await by_docker(client, image, options.replicas)
-                swarmlet = await by_swarmlet(lab, board, client, image, options.replicas)
+                swarmlet = await by_swarmlet(lab, client, image, options.replicas)
                 if number:
                     theirs.append(theirs_took)
                     ours.append(swarmlet)
