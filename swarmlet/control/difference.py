@@ -10,7 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -64,7 +64,7 @@ def _of_messages(path: str, old: Message | None, new: Message | None) -> Iterato
         return
     shown = [{} if message is None else to_docker(message) for message in (old, new)]
     is_found = False
-    for field in present.DESCRIPTOR.fields:
+    for field in cast(Sequence[FieldDescriptor], present.DESCRIPTOR.fields):
         before, after = _value(old, field), _value(new, field)
         if before != after:
             name = f"{path}.{field.json_name}" if path else field.json_name
@@ -127,8 +127,8 @@ def _of_items(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[D
         if isinstance(before, _Item) and isinstance(after, _Item) and isinstance(before.shown, dict):
             yield from _of_messages(f"{path}[{key}]", before.message, after.message)
         elif before != after:
-            values = (value.shown if isinstance(value, _Item) else value for value in (before, after))
-            yield Difference(f"{path}[{key}]", *values)
+            before, after = (value.shown if isinstance(value, _Item) else value for value in (before, after))
+            yield Difference(f"{path}[{key}]", before, after)
 
 
 def _variables(texts: Sequence[str]) -> dict[str, Any]:

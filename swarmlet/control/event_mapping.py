@@ -155,7 +155,14 @@ def _task_attributes(task: pb.Task) -> Mapping[str, str]:
 
 
 def _name(
-    value: pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config | pb.Cluster | pb.FollowedTag,
+    value: pb.Service
+    | pb.Node
+    | pb.Network
+    | pb.Secret
+    | pb.Config
+    | pb.Cluster
+    | pb.FollowedTag
+    | pb.Certificate,
 ) -> str:
     if isinstance(value, pb.Node):
         return value.spec.name or value.description.hostname
