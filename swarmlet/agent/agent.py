@@ -290,6 +290,7 @@ class Agent:
                         parts.MergeFrom(message.assignments)
                         assignments, parts = parts, pb.Assignments()
                         table = self._table = self._worker.apply(assignments)
+                        self._worker.routers.take(assignments, table)
                         self._table_changed.set()
                         confirming.begin(self._take_up(session, table, assignments.version))
                     case "confirmation":
@@ -351,6 +352,7 @@ class Agent:
                 await asyncio.sleep(TAKE_UP_AGAIN_SECONDS)
                 if self._table is not table:
                     return
+            await self._worker.routers.applied()
             await session.send(pb.AgentMessage(applied=pb.AssignmentsApplied(version=version)))
         except SwarmletError as error:
             log.debug("version not confirmed", version=version, error=str(error))

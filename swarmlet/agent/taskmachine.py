@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 
 import structlog
@@ -38,10 +39,12 @@ class TaskMachine:
         now: Callable[[], datetime],
         changed: Callable[[TaskMachine], None],
         stopping: Callable[[TaskMachine], Sequence[TaskMachine]],
+        running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
     ) -> None:
         """`make_controller` is passed the callback for progress; `changed` is called after every new status.
 
         `stopping` returns the tasks of the same slot on this node that must end before this one starts.
+        `running` starts the task, and is left when the task has ended or is to stop.
         """
         self.task = task
         self.status = pb.TaskStatus()
@@ -52,6 +55,7 @@ class TaskMachine:
         self._now = now
         self._changed = changed
         self._stopping = stopping
+        self._running = running
         self._desired_changed = asyncio.Event()
         self._status_changed = asyncio.Event()
         self._is_still = asyncio.Event()
@@ -128,10 +132,10 @@ class TaskMachine:
             await self._desired_changed.wait()
         await self._after_those_that_stop()
         self._enter(pb.TASK_STATE_STARTING, "starting")
-        await self.controller.start()
-        addresses = await self._expose()
-        self._enter(pb.TASK_STATE_RUNNING, "started", addresses)
-        await self.controller.wait()
+        async with self._running(self.task, self.controller):
+            addresses = await self._expose()
+            self._enter(pb.TASK_STATE_RUNNING, "started", addresses)
+            await self.controller.wait()
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
 
     async def _after_those_that_stop(self) -> None:

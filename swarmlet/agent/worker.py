@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 
 from swarmlet.agent.reporter import Reporter
+from swarmlet.agent.router.routers import Routers
 from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, insist
 from swarmlet.api import pb
@@ -65,6 +66,7 @@ class Worker:
         """Those of them that the managers do not want here, until they are removed."""
         self._orphans_removed = False
         self._background = TaskSet()
+        self.routers = Routers()
 
     async def start(self, description: pb.NodeDescription) -> None:
         """Adopts what the journal and the runtime know; call once, before the first assignments.
@@ -194,6 +196,7 @@ class Worker:
             now=self._now,
             changed=self._status_changed,
             stopping=self._stopping,
+            running=self.routers.running,
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
         is_here = task.id in self._leftovers

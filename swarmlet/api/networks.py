@@ -54,6 +54,8 @@ ENGINE_TASK_OPTION = "swarmlet.task"
 """In the options of a container's place: the task that it is of."""
 ENGINE_SERVICE_OPTION = "swarmlet.service"
 """In the options of a task's endpoint on the ingress network: the id of its service."""
+ENGINE_ROUTER = "router"
+"""In place of that id for the router, which alone may open connections on the ingress network."""
 NAMES_ONLY_OPTION = "swarmlet.names-only"
 """In the options of a container's place: other names than the cluster's are somebody else's to answer."""
 STANDALONE_PREFIX = "guest/"
@@ -199,7 +201,9 @@ def is_encrypted(network: pb.Network) -> bool:
 
 
 def needs_ingress(endpoint: pb.EndpointSpec) -> bool:
-    return any(port.publish_mode == pb.PUBLISH_MODE_INGRESS for port in endpoint.ports)
+    """Routers reach tasks over the ingress network too."""
+    is_routed = endpoint.is_router or bool(endpoint.routes)
+    return is_routed or any(port.publish_mode == pb.PUBLISH_MODE_INGRESS for port in endpoint.ports)
 
 
 def unused_options(spec: pb.NetworkSpec) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from swarmlet.api import pb
+from swarmlet.api.routes.spec import target_ports
 
 
 def routed_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
@@ -50,8 +51,10 @@ def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
     """Whether a task that was made for `own` can stay when its service publishes `desired`.
 
     What an ingress port is published as, and that one is published no more, is the business of the
-    nodes; a port in host mode belongs to the container.
+    nodes, and so are the names of routes; a port in host mode belongs to the container.
     """
+    if desired.routes and not target_ports(desired.routes) <= target_ports(own.routes):
+        return False
     return _targets(desired) <= _targets(own) and _on_host(desired) == _on_host(own)
 
 

@@ -26,6 +26,7 @@ _COMMAND_GROUPS = {
     "manual": Lazy("swarmlet.cli.commands.manpages", "manual", "Write man pages and shell completions"),
     "network": Lazy("swarmlet.cli.commands.network.group", "network", "Manage networks"),
     "node": Lazy("swarmlet.cli.commands.node", "node", "Manage Swarm nodes"),
+    "route": Lazy("swarmlet.cli.commands.route", "route", "Show the HTTPS routes to services"),
     "secret": Lazy("swarmlet.cli.commands.secret_config", "secret", "Manage Swarm secrets"),
     "service": Lazy("swarmlet.cli.commands.service.group", "service", "Manage Swarm services"),
     "stack": Lazy("swarmlet.cli.commands.stack.group", "stack", "Manage Swarm stacks"),

@@ -33,6 +33,7 @@ from swarmlet.compose.field_types import (
     TextOrItems,
     Word,
 )
+from swarmlet.compose.routes import Route, Routes
 from swarmlet.compose.syntax import (
     PROPAGATIONS,
     Attachments,
@@ -186,6 +187,7 @@ EXTRAS = Record(
         **SCHEDULE.fields,
         "follow_image": Duration(api="FollowImage"),
         "restart_max_delay": Duration(api="MaxDelay"),
+        "routes": Routes(Route(), api="Routes"),
         "pin_volumes": Flag(api="PinVolumes"),
         "sticky_volumes": Flag(api="StickyVolumes"),
         "sticky_wait": Duration(api="StickyWait"),

@@ -74,7 +74,11 @@ class ServiceConverter:
             "FollowImage": self._extras.get("FollowImage"),
             "UpdateConfig": deploy.get("UpdateConfig"),
             "RollbackConfig": deploy.get("RollbackConfig"),
-            "EndpointSpec": {"Mode": self._deploy.get("endpoint_mode"), "Ports": self._ports()},
+            "EndpointSpec": {
+                "Mode": self._deploy.get("endpoint_mode"),
+                "Ports": self._ports(),
+                "Routes": self._extras.get("Routes"),
+            },
         }
 
     def _refuse(self, text: str, *keys: str) -> None:

@@ -25,6 +25,7 @@ _PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     # Where it is, what it is called, and the first version whose clients know it.
     ("", "follow_image_ns", NEVER),
     ("mode.replicated", "autoscale", NEVER),
+    ("endpoint_spec", "routes", NEVER),
     ("mode.replicated_job", "schedule", NEVER),
     ("mode.global_job", "schedule", NEVER),
     ("task_template.restart_policy", "max_delay_ns", NEVER),

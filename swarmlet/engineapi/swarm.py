@@ -39,6 +39,8 @@ async def update(request: web.Request) -> web.Response:
         requested.spec.image_cleanup.CopyFrom(current.image_cleanup)
     if current.HasField("acme") and not requested.spec.HasField("acme"):
         requested.spec.acme.CopyFrom(current.acme)
+    if current.HasField("router") and not requested.spec.HasField("router"):
+        requested.spec.router.CopyFrom(current.router)
     await control.update_cluster(requested)
     return done()
 

@@ -11,6 +11,7 @@ from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
 from swarmlet.manager.overlaykeys import OVERLAY_KEYS
 from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.rotation import ROOT_ROTATION
+from swarmlet.manager.router import RouterController
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
 from swarmlet.manager.secret_gc import SecretGarbageCollector
@@ -32,6 +33,7 @@ def all_controllers(usage: UsageCache) -> list[Controller]:
         Reaper(),
         ROOT_ROTATION,
         OVERLAY_KEYS,
+        RouterController(),
         SecretGarbageCollector(),
         feature_level(),
     ]

@@ -13,6 +13,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.port_targets import routed_ports, targets_in_task
+from swarmlet.api.routes.spec import target_in_endpoint
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
 from swarmlet.network.ingress.isolation import TargetPort
 from swarmlet.network.overlay_spec import (
@@ -208,7 +209,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             own = next((each for each in addresses if isinstance(each, IPv4Address)), None)
             if own is not None:
                 tasks[place.network_id].append(_Task(endpoint, own, tuple(addresses)))
-    targets = _targets(service, service.ports)
+    targets = _targets(service, pb.TaskEndpoint())
     for network_id in dict.fromkeys((*reported, *tasks)):
         network = reported.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
@@ -235,14 +236,19 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             ),
             service_id=service.service_id,
             targets=targets,
-            other_targets={t.own: _targets(service, t.endpoint.ports) for t in here if t.endpoint.ports},
+            other_targets={
+                t.own: _targets(service, t.endpoint)
+                for t in here
+                if t.endpoint.ports or t.endpoint.HasField("own_routes")
+            },
         )
 
 
-def _targets(service: pb.ServiceEndpoints, own: Iterable[pb.PortConfig]) -> frozenset[TargetPort]:
-    """What the service's published ports lead to in a task that was made with the ports `own`."""
-    target_of = targets_in_task(own)
-    return frozenset(
+def _targets(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[TargetPort]:
+    """What the service's published ports and routes lead to in the task."""
+    target_of = targets_in_task(task.ports or service.ports)
+    of_routes = filter(None, (target_in_endpoint(route, task) for route in service.routes))
+    return frozenset(TargetPort("tcp", port) for port in of_routes).union(
         TargetPort(word_of(pb.PortProtocol, port.protocol), target)
         for port in routed_ports(service.ports)
         if (target := target_of(port)) is not None

@@ -17,6 +17,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.api.networks import ENGINE_ROUTER
 from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.desired_state import DesiredState
 from swarmlet.network.dns.names import NameTable
@@ -201,7 +202,7 @@ class Sandboxes:
         callers.pop(desired.table.ingress_id, None)
         services = desired.virtual_services(callers, sandbox.callers6)
         joined = self._joined.get((str(sandbox.path), desired.table.ingress_id))
-        if joined is None:
+        if joined is None or joined.service_id == ENGINE_ROUTER:
             return SandboxSpec(services)
         own = IPv4Interface(joined.address)
         return SandboxSpec(services, own, desired.ways_back, desired.target_ports(own.ip, joined.service_id))

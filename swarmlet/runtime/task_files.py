@@ -21,11 +21,14 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.util.gotemplate.functions import Functions
 from swarmlet.util.gotemplate.template import Template, TemplateError
 
+ROUTER_DIRECTORY = "router"
+"""Among the files of a router's task; the agent writes the router's configuration there."""
 _MOUNTS = Path("/proc/self/mounts")
 _DEFAULT_MODE = 0o444
 _TEMPLATE_DRIVER = "golang"
@@ -69,7 +72,7 @@ class TaskFiles:
         templates.
         """
         spec = task.spec.container_spec
-        if not spec.secrets and not spec.configs:
+        if not spec.secrets and not spec.configs and not is_router(task):
             return []
         is_for_another = owner_ids is not None or root_ids != (0, 0)
         with self._lock:
@@ -80,6 +83,11 @@ class TaskFiles:
                 root.chmod(0o711)  # that user must be able to pass, not to list
             directory.mkdir(mode=0o700)
         files = []
+        if is_router(task):
+            # Whoever is in the container may read it; on this host, the directories above keep others out.
+            (directory / ROUTER_DIRECTORY).mkdir()
+            (directory / ROUTER_DIRECTORY).chmod(0o755)
+            files.append(TaskFile(directory / ROUTER_DIRECTORY, PurePosixPath(CONFIG_DIRECTORY)))
         payloads = _Payloads(task, resources, address)
         for number, (word, reference, target) in enumerate(_wanted(spec)):
             path = directory / str(number)

@@ -27,6 +27,11 @@ def is_router(task: pb.Task) -> bool:
     return task.endpoint.spec.is_router
 
 
+def availability_for(node: pb.Node, endpoint: pb.EndpointSpec) -> pb.NodeAvailability.ValueType:
+    """For a service with this endpoint. Like the routing mesh, the router stays on drained nodes."""
+    return pb.NODE_AVAILABILITY_ACTIVE if endpoint.is_router else node.spec.availability
+
+
 def why_no_routes(node: pb.Node) -> str:
     """Why the node can run neither the router nor tasks with routes; empty if it can."""
     if not networks.is_attached(node):

@@ -70,6 +70,11 @@ def route_text(route: pb.Route) -> str:
     return f"{route_name(route)}:{route.target_port}"
 
 
+def in_order(routes: Iterable[pb.Route]) -> list[pb.Route]:
+    """As they are stored, so that their order makes no difference between specs."""
+    return sorted(routes, key=lambda route: (route.host, route.path))
+
+
 def target_ports(routes: Iterable[pb.Route]) -> set[int]:
     return {route.target_port for route in routes}
 

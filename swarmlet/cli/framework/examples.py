@@ -39,6 +39,8 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "node ps": "--filter desired-state=running node2",
     "node rm": "--force node3",
     "node update": "--availability drain node2",
+    "route": "ls",
+    "route ls": "--format '{{.Name}}: {{.Certificate}}'",
     "secret": "ls",
     "secret create": "--label tier=web db_password ./password.txt",
     "secret inspect": "--pretty db_password",

@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.routes.spec import route_text
 from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
 from swarmlet.cli.values import format_bytes, format_duration, human_duration
@@ -78,6 +79,8 @@ def pretty_service(service: pb.Service) -> str:
         lines.append("Networks: " + " ".join(networks) + " ")
     lines.append(f"Endpoint Mode:\t{word_of(pb.EndpointMode, spec.endpoint_spec.mode)}")
     lines += _ports(service.endpoint.ports)
+    if routes := spec.endpoint_spec.routes:
+        lines += ["Routes:", *(f" {route_text(route)}" for route in routes)]
     lines += _healthcheck(container)
     return _joined(lines)
 

@@ -23,6 +23,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision
+from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.task_errors import reason_of, state_of, together, told, what_follows
@@ -482,9 +483,12 @@ def _objection(service: pb.Service, node: pb.Node) -> str:
     """Why a global service has no task on the node."""
     if node.status.state == pb.NODE_STATE_DOWN:
         return "down"
-    if node.spec.availability == pb.NODE_AVAILABILITY_DRAIN:
+    endpoint = service.spec.endpoint_spec
+    if endpoint.is_router and why_no_routes(node):
+        return "unable to serve routes"
+    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN:
         return "drained"
-    if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_PAUSE:
         return "paused"
     constraints = service.spec.task_template.placement.constraints
     return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")

@@ -110,7 +110,8 @@ def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
     if view.ingress_network() is None:
         raise FailedPrecondition(
             "service needs ingress network, but no ingress network is present: make one with "
-            '"swarmlet network create --ingress --driver overlay ingress", or publish with mode=host'
+            '"swarmlet network create --ingress --driver overlay ingress"'
+            + ("" if spec.endpoint_spec.routes else ", or publish with mode=host")
         )
 
 

@@ -20,6 +20,7 @@ from swarmlet.control.resources.networks import resolve_networks
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
+from swarmlet.control.validation.routes import check_removable, restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import (
     fill_defaults,
@@ -107,7 +108,10 @@ class Services(ControlBase):
             # What the leader itself changes in a service does not conflict with users' updates.
             if not view.services.is_spec_of(current, request.version):
                 raise Conflict("update out of sequence")
-            if request.rebalance:
+            if current.spec.endpoint_spec.is_router:
+                requested = request.spec if request.HasField("spec") and not is_rollback else None
+                changed = with_spec(current, restarted_router(current.spec, requested))
+            elif request.rebalance:
                 changed = self._to_rebalance(current)
             elif is_rollback:
                 changed = self._rolled_back(view, current)
@@ -147,7 +151,9 @@ class Services(ControlBase):
 
     async def remove_service(self, request: pb.RemoveServiceRequest) -> pb.RemoveServiceResponse:
         def remove(transaction: Transaction) -> None:
-            transaction.delete(pb.Service, find_named(transaction.view.services, request.service_id).id)
+            service = find_named(transaction.view.services, request.service_id)
+            check_removable(transaction.view, service)
+            transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)
         return pb.RemoveServiceResponse(index=index)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT, vxlan_id, vxlan_port
+from swarmlet.control.validation.routes import check_routes
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import ALTERNATE_PORT, tls_ports
@@ -19,14 +20,16 @@ _Port = tuple[int, int]
 
 
 def check_ports(view: Tables, spec: pb.ServiceSpec, *, service_id: str) -> None:
-    """Raises InvalidArgument, naming the service that already has a port which `service_id` wants."""
+    """Raises a SwarmletError that names the service with a port or route which `service_id` wants."""
+    check_routes(view, spec)
     routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
     on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
     if not routed and not on_host:
         return
     _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
     for other in view.services:
-        if other.id == service_id:
+        # The router comes and goes with the routes, for which `routes.check_routes` keeps its ports.
+        if other.id == service_id or other.spec.endpoint_spec.is_router:
             continue
         for port in (*other.spec.endpoint_spec.ports, *_chosen_ports(other)):
             _check_port(port, other, routed, on_host)

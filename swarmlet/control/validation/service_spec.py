@@ -17,6 +17,7 @@ from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
+from swarmlet.control.validation.routes import canonicalize_routes
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.transport.addresses import is_unspecified
 
@@ -63,8 +64,9 @@ def fill_defaults(spec: pb.ServiceSpec) -> None:
 
 
 def validate_service_spec(spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument. Brings routes into their stored form."""
     validate_name(spec.name)
+    canonicalize_routes(spec)
     _validate_task(spec.task_template)
     _validate_templates(spec)
     _validate_mode(spec.mode)

@@ -35,6 +35,7 @@ from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpoi
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, takes_connections
 from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
+from swarmlet.manager.dispatcher.assignments.router import RouterSecrets, concerns_routers
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
@@ -88,6 +89,7 @@ class Dispatcher:
         self.store = store
         self.sessions = Sessions(store)
         self.networks = ShownNetworks(store)
+        self.router_secrets = RouterSecrets(store)
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
         self.transport = pb.SESSION_TRANSPORT_GRPC
@@ -152,6 +154,7 @@ class Dispatcher:
         """Computes the tables. What agents were told before is not known, so all of it counts as told now."""
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
+        self.router_secrets.invalidate()
         self._liveness.begin()
         view = self.store.view
         await self._for_each([node.id for node in view.nodes], NODES_AT_A_TIME, self._refresh_address)
@@ -179,6 +182,7 @@ class Dispatcher:
             await self.store.pacer.run(partial(call_some, first))
 
     def _read_everything(self) -> None:
+        self.router_secrets.invalidate()
         self._send_terms()
         self._send_info()
         left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
@@ -201,8 +205,10 @@ class Dispatcher:
     def _process(self, changes: Iterable[Change]) -> None:
         services: dict[str, set[str] | None] = {}
         tasks: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        are_routers_concerned = False
         for change in changes:
             self.tasks.note(change)
+            are_routers_concerned = are_routers_concerned or concerns_routers(change)
             match change.current:
                 case pb.Task() as task:
                     if task.node_id and change.differs(change_filters.agent_facts):
@@ -228,6 +234,10 @@ class Dispatcher:
                     services.update(dict.fromkeys(self._network_changed(network, change)))
                 case pb.Node() as node:
                     services.update(dict.fromkeys(self._node_changed(node, change)))
+        if are_routers_concerned:
+            self.router_secrets.invalidate()
+            for each in self.sessions:
+                each.router_secrets_changed()
         left = self._refresh_services(services)
         for node_id, task_ids in tasks.items():
             session = self.sessions.get(node_id)

@@ -21,6 +21,7 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments, ResyncRequired
 from swarmlet.manager.dispatcher.assignments.networks import Source as SurroundingsSource
+from swarmlet.manager.dispatcher.assignments.router import RouterAssignments, RouterSecrets
 from swarmlet.store.time_slicer import TimeSlicer
 
 VERSIONS_UNCONFIRMED_MAX = 10_000
@@ -46,6 +47,8 @@ log = structlog.get_logger(__name__)
 
 class Source(SurroundingsSource, Protocol):
     """What a session reads when it makes a message."""
+
+    router_secrets: RouterSecrets
 
     @property
     def leads(self) -> bool:
@@ -135,6 +138,7 @@ class Session:
         self._secret_users: dict[str, set[str]] = {}
         self._config_users: dict[str, set[str]] = {}
         self._network_assignments = NetworkAssignments(node_id, source, hello)
+        self._router = RouterAssignments(source.router_secrets)
         self._on: set[str] = set()
         """The networks on which the registry knows the node."""
         self._complete_due = True
@@ -173,6 +177,10 @@ class Session:
     def networks_changed(self, network_ids: Iterable[str]) -> None:
         self._dirty_networks.update(dict.fromkeys(network_ids))
         self.call_with_deltas()
+
+    def router_secrets_changed(self) -> None:
+        if self._router.tasks:
+            self.tasks_changed(self._router.tasks)
 
     def everything_changed(self) -> None:
         self._complete_due = True
@@ -306,9 +314,11 @@ class Session:
         self._sent.clear()
         self._secret_users.clear()
         self._config_users.clear()
+        self._router = RouterAssignments(self._source.router_secrets)
         assignments = pb.Assignments(complete=True)
         for task in self._source.store.view.tasks.find("node", self.node_id):
             self._add_task(assignments, task)
+        self._router.send(assignments)
         return self._numbered(assignments, self._network_assignments.send_all(assignments))
 
     def _difference(self) -> list[_Parts]:
@@ -355,6 +365,7 @@ class Session:
             elif self._sent.pop(task_id, None) is not None:
                 assignments.removed_task_ids.append(task_id)
                 self._release_files(assignments, task_id)
+        self._router.send(assignments)
         parts = self._network_assignments.notify(
             assignments,
             tasks_changed=self._dirty_tasks,
@@ -410,6 +421,7 @@ class Session:
     def _add_files(self, assignments: pb.Assignments, task: pb.Task) -> None:
         """The secrets and configs of a task that the agent does not have yet."""
         view = self._source.store.view
+        self._router.note(task)
         container = task.spec.container_spec
         new_secrets = _with_user(self._secret_users, task.id, [each.secret_id for each in container.secrets])
         new_configs = _with_user(self._config_users, task.id, [each.config_id for each in container.configs])
@@ -417,6 +429,7 @@ class Session:
         assignments.configs.extend(filter(None, map(view.configs.get, new_configs)))
 
     def _release_files(self, assignments: pb.Assignments, task_id: str) -> None:
+        self._router.tasks.discard(task_id)
         assignments.removed_secret_ids.extend(_without_user(self._secret_users, task_id))
         assignments.removed_config_ids.extend(_without_user(self._config_users, task_id))
 

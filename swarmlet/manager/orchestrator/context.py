@@ -49,6 +49,7 @@ class PlanContext:
         fit = self._node_fits.get(task.node_id)
         if fit is None:
             placed = pb.Task(node_id=task.node_id)
+            placed.endpoint.spec.is_router = self.service.spec.endpoint_spec.is_router
             fit = self._node_fits[task.node_id] = node_fit_of(placed, self.view.nodes.get)
         return fit
 

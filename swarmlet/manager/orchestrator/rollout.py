@@ -37,6 +37,7 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import Edit, Plan, edit
 from swarmlet.store.following import note_rollback
+from swarmlet.store.routes import route_conflict
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import REFERENCES, Tables
 
@@ -291,6 +292,7 @@ def _roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         return
     missing = _missing(tx.view, service.previous_spec)
     obstacle = f"{missing} was removed" if missing else spec_refusal(tx.view.cluster(), service.previous_spec)
+    obstacle = obstacle or route_conflict(tx.view, service.previous_spec)
     with tx.edit(service) as changed:
         if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED

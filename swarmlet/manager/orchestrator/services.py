@@ -14,6 +14,7 @@ from itertools import count, islice
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.replacement import count_takeovers
@@ -222,7 +223,7 @@ def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan
     if not _may_run_on(s, node):
         plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
         return None
-    if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+    if availability_for(node, s.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
         # What runs stays, what ended is not started again until the node takes new tasks.
         plan.edits.extend(stop(t.id, s.now) for t in tasks if is_desired_up(t) and not s.is_healthy(t))
         return None
@@ -234,9 +235,11 @@ def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan
 
 
 def _may_run_on(s: PlanContext, node: pb.Node) -> bool:
+    endpoint = s.service.spec.endpoint_spec
     return (
         node.status.state != pb.NODE_STATE_DOWN
-        and not is_drained(node)
+        and not is_drained(node, endpoint)
+        and not (endpoint.is_router and why_no_routes(node))
         and node_matches(s.service.spec.task_template.placement.constraints, node)
     )
 

@@ -15,6 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
+from swarmlet.api.routes.router import availability_for
 from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
@@ -45,9 +46,9 @@ def takes_tasks(node: pb.Node) -> bool:
     return node.status.state == pb.NODE_STATE_READY and is_active
 
 
-def is_drained(node: pb.Node) -> bool:
-    """By its availability, or because its host shuts down."""
-    return node.spec.availability == pb.NODE_AVAILABILITY_DRAIN or is_shutting_down(node)
+def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
+    """For tasks with this endpoint: by the node's availability, or because its host shuts down."""
+    return availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN or is_shutting_down(node)
 
 
 def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
@@ -56,7 +57,7 @@ def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
     node = node_of(task.node_id)
     if node is None or node.status.state == pb.NODE_STATE_DOWN:
         return NodeFit.LOST
-    if is_drained(node):
+    if is_drained(node, task.endpoint.spec):
         return NodeFit.LEAVING
     return NodeFit.LEAVING if _is_misplaced(task, node) else NodeFit.FITS
 
@@ -64,7 +65,7 @@ def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
 def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
     """Tasks on a paused node are left alone, whatever its labels say now."""
     constraints = task.spec.placement.constraints
-    is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+    is_active = availability_for(node, task.endpoint.spec) == pb.NODE_AVAILABILITY_ACTIVE
     return bool(constraints) and is_active and not node_matches(constraints, node)
 
 

@@ -15,6 +15,7 @@ from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
 
@@ -32,13 +33,15 @@ Check = Callable[[NodeInfo], Collection[str]]
 """What a node lacks for one task, as the task's message names it; nothing if it can run the task."""
 
 
-def _ready(_: pb.Task) -> Check:
-    """The node is up and takes new tasks."""
+def _ready(task: pb.Task) -> Check:
+    """The node is up and takes new tasks; a drained or paused one still takes the router."""
 
     def check(account: NodeInfo) -> Collection[str]:
         if account.is_ready:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
+        if is_up and is_router(task) and not departure_in_words(account.node):
+            return ()
         return [
             departure_in_words(account.node) or _STANDINGS[account.node.spec.availability]
             if is_up
@@ -101,6 +104,16 @@ def _encryption(task: pb.Task) -> Check | None:
         return [reason] if reason else ()
 
     return check if any(networks.is_encrypted(each.network) for each in task.networks_attachments) else None
+
+
+def _routes(task: pb.Task) -> Check | None:
+    """Routers can reach a task with routes on the node."""
+
+    def check(account: NodeInfo) -> Collection[str]:
+        reason = why_no_routes(account.node)
+        return [reason] if reason else ()
+
+    return check if task.endpoint.spec.routes else None
 
 
 def _constraints(task: pb.Task) -> Check | None:
@@ -191,6 +204,7 @@ FILTERS = (
     Filter("plugin", "missing plugin on {}", _plugins),
     Filter("overlays", "no overlay networks on {}", _overlays),
     Filter("encryption", "{} without encryption", _encryption),
+    Filter("routes", "routes cannot reach {}", _routes),
     Filter("constraints", "scheduling constraints not satisfied on {}", _constraints),
     Filter("platform", "unsupported platform on {}", _platform),
     # What depends on other tasks comes last: a node that could never run the task is reported as such.

@@ -3,6 +3,8 @@
     arriving   only connections to the task's published target ports
     leaving    only answers: the task opens no connections there
 
+Routes count as published ports here. The router has no such rules: it opens connections to tasks.
+
 Echo requests pass in both directions, as in Docker. The rules are in the task's own namespace: nftables rules
 if the kernel supports these, else iptables rules. They name no interface, so they can be written before the
 engine has plugged it in.

@@ -19,6 +19,7 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api import networks, pb
+from swarmlet.api.routes.router import is_router
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
@@ -266,7 +267,9 @@ class EngineNetworks:
             return NetworkEndpoint(name, {key: value for key, value in settings.items() if value})
         options[networks.ENGINE_TASK_OPTION] = task.id
         if network.spec.ingress:
-            options[networks.ENGINE_SERVICE_OPTION] = task.service_id
+            options[networks.ENGINE_SERVICE_OPTION] = (
+                networks.ENGINE_ROUTER if is_router(task) else task.service_id
+            )
         # Queries that the node forwards would be a way out of internal networks.
         is_internal = all(each.network.spec.internal_only for each in self._needed(task))
         if is_internal or task.spec.container_spec.dns_config.nameservers:

@@ -95,6 +95,8 @@ _TYPES: Mapping[str, Flag] = {
     "command": Flag("command", _words),
     "port": Flag("port", _port),
     "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.update")),
+    "route": Flag("route", _attachment("parse_added", "swarmlet.cli.commands.service.routes")),
+    "routed": Flag("route", _attachment("parse_removed", "swarmlet.cli.commands.service.routes")),
     "mount": Flag("mount", _attachment("parse_mount")),
     "network": Flag("network", _attachment("parse_network")),
     "secret": Flag("secret", _attachment("parse_secret")),
@@ -292,6 +294,12 @@ _LISTS: tuple[tuple[str, str, str, str], ...] = (
         "a published port",
         "Remove a published port, by its target port or as PUBLISHED:TARGET",
     ),
+    (
+        "--route",
+        "route",
+        "an HTTPS route to a port of the tasks (host[/path]:port)",
+        "Remove a route, by its host[/path]",
+    ),
     ("--secret", "secret", "a secret exposed to the service", "Remove a secret"),
     ("--sysctl", "list", "a sysctl option", "Remove a sysctl option"),
     ("--ulimit", "ulimit", "a ulimit option", "Remove a ulimit option"),
@@ -303,7 +311,7 @@ _REPEATED_IN_BOTH: tuple[tuple[str, str, str], ...] = (
     ("--security-opt", "list", "Security options"),
 )
 # The types of -rm flags that take more than a name.
-_REMOVE_TYPES = {"--publish": "published", "--placement-pref": "pref"}
+_REMOVE_TYPES = {"--publish": "published", "--placement-pref": "pref", "--route": "routed"}
 
 
 def create_flags(function: Decorated) -> Decorated:

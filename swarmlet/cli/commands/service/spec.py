@@ -85,6 +85,7 @@ def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
     set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
     for ports in given["publish"]:
         spec.endpoint_spec.ports.extend(ports)
+    spec.endpoint_spec.routes.extend(given["route"])
     set_rollouts(spec, given)
     set_given(spec, given, SERVICE)
     task = spec.task_template

@@ -16,6 +16,7 @@ from swarmlet.api.jobs import is_job, job_of
 from swarmlet.api.ports import parse_port
 from swarmlet.api.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.cli.commands.service.privileges import set_privileges
+from swarmlet.cli.commands.service.routes import update_routes
 from swarmlet.cli.commands.service.spec import (
     CONTAINER,
     PLACEMENT,
@@ -64,6 +65,8 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
     if given["publish_add"] or given["publish_rm"]:
         _update_ports(spec.endpoint_spec, given, assigned_ports)
+    if _touched(given, "route"):
+        update_routes(spec.endpoint_spec, given["route_add"], given["route_rm"])
     set_log_driver(task, given)
 
 
@@ -80,7 +83,7 @@ def removed_in_vain(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, i
         apply_update(left, {**nothing, flag: (text,)})
         return left
 
-    for flag in given.keys() - {"generic_resource_rm", "publish_rm", "placement_pref_rm"}:
+    for flag in given.keys() - {"generic_resource_rm", "publish_rm", "route_rm", "placement_pref_rm"}:
         if flag.endswith("_rm") and given[flag]:
             # Some lists are sorted even if there is nothing to remove.
             as_before = after_removing(flag, "")

@@ -254,6 +254,11 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
     type=click.Choice(["on", "off"]),
     help="Spread tasks again when nodes have unequal numbers of them (default off)",
 )
+@click.option("--router-constraint-add", multiple=True, help="Run the router only on nodes that satisfy this")
+@click.option("--router-constraint-rm", multiple=True, help="Remove a constraint of the router")
+@click.option(
+    "--router-image", help='Image of Traefik 3 that carries the traffic of routes ("": the default)'
+)
 @click.pass_context
 def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
     """Update the swarm
@@ -261,7 +266,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     --allow permits these flags of services: "privileged" --privileged, also of "service exec";
     "devices" --device and --gpus; "security-opt" each --security-opt that loosens.
     """
-    if all(value is None for value in (allow, rebalance, *given.values())):
+    if all(value in (None, ()) for value in (allow, rebalance, *given.values())):
         click.echo(ctx.get_help())
         return
 
@@ -284,6 +289,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
             spec.image_cleanup.disabled = given["image_cleanup"] == "off"
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
         set_given(spec.image_cleanup, given, percents)
+        _set_router(spec, given)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
 
@@ -293,6 +299,16 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     click.echo("Swarm updated.")
     if key:
         click.echo(how_to_unlock(key))
+
+
+def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
+    set_given(spec.router, given, {"router_image": "image"})
+    if given["router_constraint_add"] or given["router_constraint_rm"]:
+        kept = {"".join(each.split()): each for each in spec.router.constraints}
+        for each in given["router_constraint_rm"]:
+            if kept.pop("".join(each.split()), None) is None:
+                raise CliError(f"the router has no constraint {each}")
+        spec.router.constraints[:] = sorted({*kept.values(), *given["router_constraint_add"]})
 
 
 swarm.add_command(unlock)

@@ -10,7 +10,7 @@ from swarmlet.store.watch import Change
 
 
 def concerns_agents(change: Change) -> bool:
-    return isinstance(change.current, (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster))
+    return isinstance(change.current, (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate))
 
 
 def measured_every(service: pb.Service) -> timedelta | None:

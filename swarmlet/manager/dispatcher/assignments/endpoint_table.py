@@ -175,10 +175,10 @@ class _Entry:
 
     def keeps_networks(self, found: Mapping[str, pb.TaskEndpoint | None]) -> bool:
         """Whether the same nodes as before are to know the service once it has these endpoints."""
-        if not (self.head.ports or self.head.networks):
-            return False
-        if self.head.ports:
+        if self.head.ports or self.head.routes:
             return True
+        if not self.head.networks:
+            return False
         own = {network.network_id for network in self.head.networks}
         touched = [*found.values(), *(self.endpoints.get(task_id) for task_id in found)]
         return all(network.network_id in own for e in touched if e is not None for network in e.networks)
@@ -226,7 +226,9 @@ def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | N
     """The networks whose nodes are to know the entry; None: all nodes are."""
     found = {network.network_id for network in entry.networks}
     found.update(network.network_id for e in entry.endpoints for network in e.networks)
-    is_for_all = bool(entry.ports) or any(is_ingress(view, network_id) for network_id in found)
+    is_for_all = bool(entry.ports or entry.routes) or any(
+        is_ingress(view, network_id) for network_id in found
+    )
     return None if is_for_all else frozenset(found)
 
 

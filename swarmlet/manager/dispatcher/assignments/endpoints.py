@@ -8,6 +8,8 @@ from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.port_targets import routed_ports, targets_in_task
+from swarmlet.api.routes.router import is_router
+from swarmlet.api.routes.spec import target_ports
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.store.tables import Tables
@@ -30,6 +32,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         entry.service_name = service.spec.name
         entry.ports.extend(ingress_ports(service))
         entry.networks.extend(_service_networks(view, service))
+        entry.routes.extend(service.spec.endpoint_spec.routes)
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
     for task in sorted(view.tasks.find("service", service_id), key=lambda t: t.id):
@@ -37,7 +40,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         if endpoint is not None:
             entry.service_name = entry.service_name or task.service_name
             entry.endpoints.append(endpoint)
-    return entry if entry.ports or entry.networks or entry.endpoints else None
+    return entry if entry.ports or entry.routes or entry.networks or entry.endpoints else None
 
 
 def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.TaskEndpoint | None:
@@ -45,7 +48,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
     task = view.tasks.get(task_id)
     if task is None or not _is_sent(view, task):
         return None
-    is_reachable = bool(entry.ports or entry.networks)
+    is_reachable = bool(entry.ports or entry.routes or entry.networks)
     if not is_reachable and not any(a.addresses for a in task.networks_attachments):
         return None
     return pb.TaskEndpoint(
@@ -58,6 +61,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
         hostname=_hostname_of(view, task),
         slot=task.slot,
         has_begun=_has_begun(task),
+        own_routes=_own_routes(task, entry.routes),
     )
 
 
@@ -83,6 +87,12 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
             served[-1].target_port = target
     # A task that serves none of them has its own ports here: an empty list would mean the service's.
     return () if is_same else served or own
+
+
+def _own_routes(task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:
+    """None if the task serves all of its service's routes at their target ports."""
+    own = task.endpoint.spec.routes
+    return None if target_ports(routes) <= target_ports(own) else pb.TaskRoutes(routes=own)
 
 
 def takes_connections(task: pb.Task) -> bool:
@@ -121,9 +131,11 @@ def _is_sent(view: Tables, task: pb.Task) -> bool:
 def _may_be_sent(task: pb.Task) -> bool:
     if takes_connections(task):
         return True
-    # A task that is starting may call others, which must be able to answer, but not through ingress.
+    # A task that is starting may call others, which must be able to answer; through ingress only a router.
     is_there = pb.TASK_STATE_ASSIGNED <= task.status.state < pb.TASK_STATE_RUNNING
-    return is_there and any(a.addresses and not a.network.spec.ingress for a in task.networks_attachments)
+    return is_there and any(
+        a.addresses and (is_router(task) or not a.network.spec.ingress) for a in task.networks_attachments
+    )
 
 
 def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:

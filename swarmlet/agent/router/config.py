@@ -1,0 +1,132 @@
+"""Translates the endpoint table into Traefik's dynamic configuration. Pure.
+
+Names and paths go into rules as they are: control has accepted only characters that mean nothing there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from swarmlet.api import pb
+from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
+from swarmlet.api.routes.spec import route_name, target_in_endpoint
+from swarmlet.network.table import EndpointTable
+
+CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
+THUMBPRINT_HEADER: Final = "Swarmlet-Thumbprint"
+"""The router adds it to challenges: their responder needs no state, also right after a restart."""
+MARKER_STATUS: Final = 418
+"""What Traefik's service that does nothing responds."""
+
+_MIDDLEWARES: Final = {
+    "to-https": {"redirectScheme": {"scheme": "https", "permanent": True}},
+    # For tasks that have crashed, or whose node has. Traefik repeats only what it has not begun to send.
+    "retry": {"retry": {"attempts": 3}},
+}
+# Idle connections end before servers close them (2 s is common), which would fail a request on its way.
+# That also tells a draining task's last request from a connection that is merely kept.
+_TRANSPORT: Final = {"forwardingTimeouts": {"dialTimeout": "2s", "idleConnTimeout": "1s"}}
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class TraefikConfig:
+    text: bytes = field(repr=False)
+    """JSON, which is YAML too. It has private keys."""
+    marker: str
+    """A path on the agent's entry point that only this configuration has."""
+    draining: frozenset[str]
+    """The addresses of tasks that are about to stop."""
+
+
+def traefik_config(
+    table: EndpointTable, certificates: Mapping[str, pb.KeyPair], thumbprint: str
+) -> TraefikConfig:
+    ingress_id = table.ingress_id
+    routers: Json = {}
+    services: Json = {}
+    middlewares: Json = dict(_MIDDLEWARES)
+    hosts = set()
+    for service in table.services:
+        tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, ingress_id)) if service.routes else []
+        for route in service.routes:
+            # Traefik reads "@" as the beginning of a provider's name.
+            name = route_name(route).replace("@", "%40")
+            routers[name] = _router(route, name)
+            services[name] = _balancer(
+                f"{address}:{port}" for task, address in tasks if (port := target_in_endpoint(route, task))
+            )
+            hosts.add(route.host)
+    for host in hosts:
+        routers[f"redirect:{host}"] = _on_http(f"Host(`{host}`)", 1, "to-https", "noop@internal")
+        if thumbprint:
+            rule = f"Host(`{host}`) && PathPrefix(`{CHALLENGE_PATH}`)"
+            routers[f"challenge:{host}"] = _on_http(rule, 2, "thumbprint", "acme:challenge")
+    if thumbprint:
+        middlewares["thumbprint"] = {"headers": {"customRequestHeaders": {THUMBPRINT_HEADER: thumbprint}}}
+        services["acme:challenge"] = _balancer([f"127.0.0.1:{CHALLENGE_PORT}"])
+    http = {"routers": routers, "middlewares": middlewares, "serversTransports": {"tasks": _TRANSPORT}}
+    # Traefik refuses the whole file for an empty section.
+    config: Json = {"http": http | ({"services": services} if services else {})}
+    marker = "/" + hashlib.sha256(_dump([config, sorted(certificates)])).hexdigest()
+    routers["agent:marker"] = {
+        "entryPoints": [AGENT_ENTRY_POINT],
+        "rule": f"Path(`{marker}`)",
+        "service": "noop@internal",
+    }
+    if certificates:
+        # Traefik takes the content of a file in place of its name.
+        pairs = [{"certFile": c.chain_pem, "keyFile": c.key_pem.decode()} for c in certificates.values()]
+        config["tls"] = {"certificates": pairs}
+    draining = (a for s in table.services for _, a in _tasks(s, pb.ENDPOINT_STATE_DRAINING, ingress_id))
+    return TraefikConfig(_dump(config), marker, frozenset(draining))
+
+
+def _tasks(
+    service: pb.ServiceEndpoints, state: pb.EndpointState.ValueType, ingress_id: str
+) -> Iterator[tuple[pb.TaskEndpoint, str]]:
+    """The tasks in that state, each with its IPv4 address on the ingress network."""
+    for endpoint in service.endpoints:
+        for network in endpoint.networks if endpoint.state == state else ():
+            if network.network_id == ingress_id:
+                yield endpoint, network.addresses[0].partition("/")[0]
+
+
+def _router(route: pb.Route, service: str) -> Json:
+    rule = f"Host(`{route.host}`)"
+    if route.path:
+        # A prefix alone would take /apiary for /api.
+        rule += f" && (Path(`{route.path}`) || PathPrefix(`{route.path}/`))"
+    return {
+        "entryPoints": ["https"],
+        "rule": rule,
+        "priority": 1 + len(route.path),
+        "middlewares": ["retry"],
+        "service": service,
+        "tls": {},
+    }
+
+
+def _on_http(rule: str, priority: int, middleware: str, service: str) -> Json:
+    return {
+        "entryPoints": ["http"],
+        "rule": rule,
+        "priority": priority,
+        "middlewares": [middleware],
+        "service": service,
+    }
+
+
+def _balancer(addresses: Iterable[str]) -> Json:
+    """Of tasks, not of the virtual IP: behind that, kept connections would all stay with one task."""
+    servers = [{"url": f"http://{address}"} for address in addresses]
+    return {"loadBalancer": {"serversTransport": "tasks"} | ({"servers": servers} if servers else {})}
+
+
+def _dump(value: object) -> bytes:
+    return json.dumps(value, sort_keys=True).encode()

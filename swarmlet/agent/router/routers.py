@@ -1,0 +1,208 @@
+"""Keeps the node's routers as the assignments want them, and tells when they are.
+
+The agent hands over every assignment, and its worker starts tasks through `running`. Keys are only in
+memory, and in the routers' files, which are in a tmpfs and end with their tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import structlog
+
+from swarmlet.agent.router.config import TraefikConfig, traefik_config
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
+from swarmlet.api.routes.router import is_router
+from swarmlet.network.table import EndpointTable
+from swarmlet.runtime.base import TaskController, TaskFailed
+from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
+from swarmlet.util.files import replace_file
+from swarmlet.util.task_set import cancel, first_of, to_the_end
+
+if TYPE_CHECKING:
+    from swarmlet.agent.router.instance import Instance
+
+START_SECONDS = 60.0
+"""How long a new router may take to apply its first configuration."""
+REQUESTS_SECONDS = 5.0
+"""How long the stop of a task waits for the requests that the router has sent to it."""
+POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.01, 0.2
+"""Traefik announces neither that it has read a file nor that a request has ended."""
+WRITE_AGAIN_SECONDS = 5.0
+"""After a failure, or while the router does not apply the file."""
+FILE_NAME = "routes.yml"
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(eq=False)
+class _Router:
+    task: pb.Task
+    written: str = ""
+    """The marker of the configuration in its file."""
+    applied: int = 0
+    """The newest version of the assignments that it serves by."""
+    instance: Instance | None = None
+    """None until it may have clients."""
+
+
+class Routers:
+    def __init__(self) -> None:
+        self._table = EndpointTable()
+        self._certificates: dict[str, pb.KeyPair] = {}
+        self._thumbprint = ""
+        self._version = 0
+        """Counts the assignments. While it is 0, an adopted router keeps the configuration that it has."""
+        self._routers: set[_Router] = set()
+        self._draining: dict[str, float] = {}
+        """By the address of a task that routers have dropped: until when its requests are waited for."""
+        self._changed = asyncio.Event()
+
+    def take(self, assignments: pb.Assignments, table: EndpointTable) -> None:
+        """`table` is the result of the assignments."""
+        if assignments.complete:
+            self._certificates, self._thumbprint = {}, ""
+        if assignments.HasField("router"):
+            sent = assignments.router
+            removed = set(sent.removed_fingerprints)
+            # A new dict: a thread may be reading the old one.
+            self._certificates = {key: pair for key, pair in self._certificates.items() if key not in removed}
+            self._certificates.update((pair.fingerprint, pair) for pair in sent.certificates)
+            self._thumbprint = sent.thumbprint
+        self._table = table
+        self._version += 1
+        self._notify()
+
+    async def applied(self) -> None:
+        """Returns when the routers serve by the assignments so far.
+
+        Their requests to draining tasks have then ended, or have had REQUESTS_SECONDS to do so.
+        """
+        version = self._version
+        await self._until(lambda: all(r.instance is None or r.applied >= version for r in self._routers))
+        loop = asyncio.get_running_loop()
+        while awaited := {address for address, until in self._draining.items() if until > loop.time()}:
+            if not await self._has_connections(awaited):
+                return
+            await asyncio.sleep(POLL_SECONDS_MAX / 2)
+
+    @asynccontextmanager
+    async def running(self, task: pb.Task, controller: TaskController) -> AsyncIterator[None]:
+        """Starts any task. A router runs once it has applied its configuration, which is then kept current.
+
+        Raises what `controller.start` raises.
+        """
+        if not is_router(task):
+            await controller.start()
+            yield
+            return
+        # Only here: most nodes never need its HTTP server.
+        from swarmlet.agent.router.instance import entered
+
+        router = _Router(task)
+        is_adopted = task.status.state == pb.TASK_STATE_RUNNING
+        if self._version and not is_adopted:
+            await self._write(router, await self._config())
+        await controller.start()
+        async with AsyncExitStack() as stack:
+            try:
+                status = controller.container_status() or pb.ContainerStatus()
+                instance = await stack.enter_async_context(entered(status.pid))
+            except NotFound:
+                # It has ended, and the controller knows why.
+                await controller.wait()
+                raise TaskFailed("the router has ended") from None
+            self._routers.add(router)
+            stack.callback(self._forget, router)
+            stack.push_async_callback(cancel, asyncio.create_task(self._follow(router, instance)))
+            if not is_adopted:
+                await self._first_applied(router, controller)
+            router.instance = instance
+            yield
+
+    async def _first_applied(self, router: _Router, controller: TaskController) -> None:
+        async def timeout() -> None:
+            await self._until(lambda: self._version > 0)
+            await asyncio.sleep(START_SECONDS)
+
+        for ended in await first_of(controller.wait(), self._until(lambda: router.applied > 0), timeout()):
+            ended.result()
+        if not router.applied:
+            raise TaskFailed(
+                "the router has not loaded its configuration: see its logs; the image's entry point must be "
+                "Traefik 3"
+            )
+
+    async def _follow(self, router: _Router, instance: Instance) -> None:
+        confirmed = ""
+        while True:
+            await self._until(lambda: self._version > router.applied)
+            version, config = self._version, await self._config()
+            if config.marker != confirmed:
+                confirmed = ""
+                if not await self._hand_over(router, instance, config):
+                    continue
+            until = asyncio.get_running_loop().time() + REQUESTS_SECONDS
+            self._draining = {address: self._draining.get(address, until) for address in config.draining}
+            confirmed, router.applied = config.marker, version
+            self._notify()
+
+    async def _hand_over(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
+        """Whether the router has applied the configuration in time."""
+        loop = asyncio.get_running_loop()
+        deadline, pause_seconds = loop.time() + WRITE_AGAIN_SECONDS, POLL_SECONDS_MIN
+        await self._write(router, config)
+        while not await instance.has_marker(config.marker):
+            if loop.time() > deadline:
+                log.warning("the router has not applied its configuration yet", task=router.task.id)
+                router.written = ""
+                return False
+            await asyncio.sleep(pause_seconds)
+            pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
+        return True
+
+    async def _config(self) -> TraefikConfig:
+        return await asyncio.to_thread(traefik_config, self._table, self._certificates, self._thumbprint)
+
+    async def _write(self, router: _Router, config: TraefikConfig) -> None:
+        if router.written == config.marker:
+            return
+        try:
+            # To the end: otherwise the thread could write keys after the task's files were removed.
+            await to_the_end(asyncio.to_thread(_replace_config, router.task, config.text))
+        except OSError as error:
+            log.error("cannot write the router's configuration", task=router.task.id, error=str(error))
+        else:
+            router.written = config.marker
+
+    async def _has_connections(self, addresses: set[str]) -> bool:
+        for router in list(self._routers):
+            # It may have stopped while another one was asked.
+            if router.instance is not None and addresses & await router.instance.peers():
+                return True
+        return False
+
+    def _forget(self, router: _Router) -> None:
+        router.instance = None
+        self._routers.discard(router)
+        self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+    async def _until(self, holds: Callable[[], bool]) -> None:
+        while not holds():
+            await self._changed.wait()
+
+
+def _replace_config(task: pb.Task, text: bytes) -> None:
+    directory = TaskFiles(task.node_id).directory_of(task.id)
+    if directory is None:
+        raise FileNotFoundError("the task's directory in memory is gone: restart the router")
+    replace_file(directory / ROUTER_DIRECTORY / FILE_NAME, [text], mode=0o644)

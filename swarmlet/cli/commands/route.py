@@ -1,0 +1,59 @@
+"""`swarmlet route`: the routes of all services. They are changed with their services."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.flags import format_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import warn
+
+_HEADERS = {
+    "Name": "ROUTE",
+    "Service": "SERVICE",
+    "Port": "PORT",
+    "Tasks": "TASKS",
+    "Certificate": "CERTIFICATE",
+}
+
+
+@click.group("route", cls=Group)
+def route() -> None:
+    """Show the HTTPS routes to services"""
+
+
+@route.command("ls")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display host names and paths")
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
+    """List routes, with the state of their certificates
+
+    Routes are added with "service create --route" and "service update --route-add".
+    """
+    from swarmlet.api.routes.spec import route_name
+    from swarmlet.ca.certificate_state import state_of
+
+    client = options.connect()
+    response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
+    now = datetime.now(UTC)
+    rows = [
+        {
+            "Name": route_name(each.route),
+            "Service": each.service_name,
+            "Port": str(each.route.target_port),
+            "Tasks": str(each.running_tasks),
+            "Certificate": str(state_of(each.certificate, now)),
+        }
+        for each in response.routes
+    ]
+    if quiet:
+        write_rows([{"ID": row["Name"]} for row in rows], _HEADERS, quiet=True)
+        return
+    write_rows(rows, _HEADERS, template=template)
+    warn(response.warnings, "Warning: ")
