@@ -148,7 +148,7 @@ async def mesh(replicas: int = REPLICAS) -> AsyncIterator[Mesh]:
     """A lab where all replicas serve. Needs root and what `lab up --hosts` needs."""
     async with overlay_lab() as lab, Board(lab) as board:
         network_id = await create_network(lab, "front")
-        service_id = await create(lab, _web(network_id, replicas))
+        service_id = await create(lab, web_spec(network_id, replicas))
         client_id = await create(lab, _client(network_id))
         await board.until(lambda: len(board.running(service_id)) == replicas)
         await board.until(lambda: len(board.running(client_id)) == 1)
@@ -158,7 +158,7 @@ async def mesh(replicas: int = REPLICAS) -> AsyncIterator[Mesh]:
         yield Mesh(lab, board, service_id, str(address), client, Rolling(lab, board, service_id), replicas)
 
 
-def _web(network_id: str, replicas: int) -> pb.ServiceSpec:
+def web_spec(network_id: str, replicas: int) -> pb.ServiceSpec:
     command = [IMAGE, PYTHON, "-I", "-S", inside(drained_server.__file__), str(TARGET)]
     spec = service_spec(
         "web", command, replicas=replicas, ports=[(PUBLISHED, TARGET)], parallelism=PARALLELISM

@@ -107,7 +107,7 @@ class Web:
         return await self._swarm.call(self._swarm.hosts[0], method, path, body)
 
 
-def _spec() -> dict[str, Any]:
+def web_spec() -> dict[str, Any]:
     mounts = [
         {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
         for target, source in python_mounts(drained_server.__file__).items()
@@ -148,7 +148,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         client, _ = await asyncio.to_thread(dockers_container, first, "client", image)
         for host in others:
             await asyncio.to_thread(dockers_container, host, "image", image)
-        made = await swarm.call(first, "POST", "/services/create", _spec())
+        made = await swarm.call(first, "POST", "/services/create", web_spec())
         web = Web(swarm, made["ID"])
         await web.settle()
         with tempfile.NamedTemporaryFile("w", suffix=".conf") as resolv:

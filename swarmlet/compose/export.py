@@ -216,6 +216,7 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
     ((_, settings),) = spec["Mode"].items()
     found = {
         **spec,
+        **spec.get("EndpointSpec", {}),
         **settings,
         **settings.get("Schedule", {}),
         **template.get("RestartPolicy", {}),

@@ -48,6 +48,7 @@ def make_application(
             web.get("/api/inspect/{kind}/{id}", details.inspect),
             web.get("/api/logs", details.download_logs),
             web.get("/api/diagnose", details.diagnose),
+            web.get("/api/routes", details.routes),
             web.get("/api/volume-sizes", details.volume_sizes),
             web.get("/api/{path:.*}", _nothing),
             web.get(f"{assets.base}/{{name:.+}}", _asset),

@@ -14,6 +14,8 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
+from swarmlet.api.routes.spec import route_name
+from swarmlet.ca.certificate_state import state_of
 from swarmlet.control.frontend import followed_logs, send_request
 from swarmlet.control.interface import CallOptions
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
@@ -138,6 +140,17 @@ async def diagnose(request: web.Request) -> web.Response:
             ],
         }
     )
+
+
+async def routes(request: web.Request) -> web.Response:
+    """The state of each route's certificate, and why the router does not run where it should."""
+    control = await control_of(request, CallOptions(may_be_stale=True))
+    response = await control.list_routes(pb.ListRoutesRequest())
+    now = datetime.now(UTC)
+    certificates = {
+        route_name(each.route): state_of(each.certificate, now)._asdict() for each in response.routes
+    }
+    return web.json_response({"certificates": certificates, "warnings": list(response.warnings)})
 
 
 async def volume_sizes(request: web.Request) -> web.Response:

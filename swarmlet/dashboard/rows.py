@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.spec import route_name
 from swarmlet.api.volumes import volume_names
 from swarmlet.store.volumes import ignores_claims
 
@@ -81,6 +82,10 @@ def service_row(service: pb.Service) -> Row:
             }
             for port in (service.endpoint.ports or spec.endpoint_spec.ports)
         ],
+        "routes": [
+            {"name": route_name(each), "port": each.target_port} for each in spec.endpoint_spec.routes
+        ],
+        "isRouter": spec.endpoint_spec.is_router,
         "networks": [each.target for each in (template.networks or spec.networks)],
         "secrets": [each.secret_id for each in container.secrets],
         "configs": [each.config_id for each in container.configs],

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import ssl
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from swarmlet.util.task_set import TaskSet, cancel
 
 IN_FLIGHT_MAX = 2000
 RESPONSE_BYTES_MAX = 1 << 20
+_PORTS = {"http": 80, "https": 443}
 _SAMPLES_KEPT = 10
 _STEPS = 10
 """The timeout is counted in this many steps."""
@@ -72,6 +74,7 @@ class LoadGenerator:
     def __init__(
         self, targets: Sequence[str], *, rate: float, keep_alive: bool = False, timeout: float = 5.0
     ) -> None:
+        """A target `https://NAME@ADDRESS/` asks that address for that name, and takes any certificate."""
         if not targets or rate <= 0:
             raise ValueError("a load needs targets and a positive rate")
         self.outcome = Outcome()
@@ -200,17 +203,25 @@ class _Target:
 
     def __init__(self, url: str, keep_alive: bool) -> None:
         parts = urlsplit(url)
-        if parts.scheme != "http" or not parts.hostname:
+        if parts.scheme not in _PORTS or not parts.hostname:
             raise ValueError(f"not an http URL: {url}")
         self.url = url
         self.name = parts.netloc
         self.counts = True
-        self._address = (parts.hostname, parts.port or 80)
+        self._address = (parts.hostname, parts.port or _PORTS[parts.scheme])
+        self._tls = _unverified_tls() if parts.scheme == "https" else None
+        self._server_name = parts.username if self._tls else None
         self._keep_alive = keep_alive
         self._idle: list[_Connection] = []
         connection = "keep-alive" if keep_alive else "close"
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-        head = (f"GET {path} HTTP/1.1", f"Host: {self.name}", f"Connection: {connection}", "", "")
+        head = (
+            f"GET {path} HTTP/1.1",
+            f"Host: {parts.username or self.name}",
+            f"Connection: {connection}",
+            "",
+            "",
+        )
         self._request = "\r\n".join(head).encode()
 
     async def get(self) -> bytes:
@@ -221,7 +232,9 @@ class _Target:
                 return await self._exchange(self._idle.pop())
         loop = asyncio.get_running_loop()
         try:
-            _, connection = await loop.create_connection(_Connection, *self._address)
+            _, connection = await loop.create_connection(
+                _Connection, *self._address, ssl=self._tls, server_hostname=self._server_name
+            )
         except OSError as error:
             # The event loop's own text names its internal calls.
             reason = os.strerror(error.errno) if error.errno else str(error)
@@ -248,6 +261,12 @@ class _Target:
         if response.status != b"200":
             raise RequestFailed(f"status {response.status.decode(errors='replace')}")
         return response.body
+
+
+def _unverified_tls() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
 
 
 class _NothingRead(Exception):

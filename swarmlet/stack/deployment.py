@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from graphlib import CycleError, TopologicalSorter
@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
+from swarmlet.api.routes.spec import route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
@@ -181,7 +182,7 @@ def _failing_to(action: str) -> Iterator[None]:
 def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
     """By key, the services that have to wait, with those that they wait for."""
     postponed: dict[str, Sequence[str]] = {}
-    holders: dict[tuple[int, int], list[str]] = {}
+    holders: dict[Hashable, list[str]] = {}
     for change in services:
         # It must also wait for services that have its port now, and will give it up.
         needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
@@ -193,8 +194,11 @@ def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
     return postponed
 
 
-def _published(spec: pb.ServiceSpec) -> list[tuple[int, int]]:
-    return [(port.protocol, port.published_port) for port in spec.endpoint_spec.ports if port.published_port]
+def _published(spec: pb.ServiceSpec) -> list[Hashable]:
+    """The ports and routes that no other service can have."""
+    endpoint = spec.endpoint_spec
+    ports = [(port.protocol, port.published_port) for port in endpoint.ports if port.published_port]
+    return [*ports, *map(route_name, endpoint.routes)]
 
 
 def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:

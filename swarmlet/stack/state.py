@@ -78,7 +78,8 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
 
 def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
     return current is None or (
-        bool(spec.endpoint_spec.ports) and current.spec.endpoint_spec != spec.endpoint_spec
+        bool(spec.endpoint_spec.ports or spec.endpoint_spec.routes)
+        and current.spec.endpoint_spec != spec.endpoint_spec
     )
 
 

@@ -1504,6 +1504,9 @@ class ListRoutesResponse(_message.Message):
 
     ROUTES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    IS_STARTING_FIELD_NUMBER: _builtins.int
+    is_starting: _builtins.bool
+    """On some node the router is on its way, and has not failed."""
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteStatus]:
         """By host and path."""
@@ -1517,10 +1520,11 @@ class ListRoutesResponse(_message.Message):
         *,
         routes: _abc.Iterable[Global___RouteStatus] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        is_starting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_starting", b"is_starting", "routes", b"routes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,8 @@ PUBLISHED_TIMEOUT_SECONDS = 15.0
 """How long a node may take until a published port reaches the tasks."""
 LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
+ROUTER_TIMEOUT_SECONDS = 120.0
+"""How long the router may take to start; nodes may have to pull its image."""
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
 _OF_NODES = ("unpublished-port", "no-report")
@@ -38,17 +40,31 @@ class PortWaiter:
         """Warnings that no task listens, which is not an error."""
         self.error: CliError | None = None
         """The nodes that have not answered for PUBLISHED_TIMEOUT_SECONDS, with their reasons."""
-        self.is_over = not (service.endpoint.ports or service.spec.endpoint_spec.ports)
+        endpoint = service.spec.endpoint_spec
+        self.is_over = not (service.endpoint.ports or endpoint.ports or endpoint.routes)
         if not self.is_over:
-            args = (client, service.id, running_seconds)
+            args = (client, service, running_seconds)
             threading.Thread(target=self._send_request, args=args, daemon=True).start()
 
-    def _send_request(self, client: Client, service_id: str, running_seconds: float) -> None:
+    def _send_request(self, client: Client, service: pb.Service, running_seconds: float) -> None:
         try:
-            self._request_until_response(client, service_id, running_seconds)
+            self._request_until_response(client, service.id, running_seconds)
+            if service.spec.endpoint_spec.routes:
+                self._await_router(client)
         except CliError as error:
             self.error = error
         self.is_over = True
+
+    def _await_router(self, client: Client) -> None:
+        """The first route makes it. That it fails on some node is not the service's fault: a warning."""
+        deadline = time.monotonic() + ROUTER_TIMEOUT_SECONDS
+        while True:
+            response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
+            if not response.is_starting or time.monotonic() > deadline:
+                self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
+                return
+            self.missing = response.warnings[0]
+            time.sleep(2 * AGAIN_SECONDS)
 
     def _request_until_response(self, client: Client, service_id: str, running_seconds: float) -> None:
         began = time.monotonic()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.routes.router import ROUTER_NAME
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.routes.router import why_no_routes
 from swarmlet.api.routes.spec import target_in_task
 from swarmlet.control.base import ControlBase, in_turns
+from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, router_service
 from swarmlet.store.tables import Tables
@@ -16,7 +18,7 @@ _WARNINGS_MAX = 10
 class Routes(ControlBase):
     async def list_routes(self, request: pb.ListRoutesRequest) -> pb.ListRoutesResponse:
         view = self.store.view
-        response = pb.ListRoutesResponse(warnings=_router_warnings(view))
+        response = _router_status(view)
         async for route, service in in_turns(all_routes(view)):
             response.routes.append(route_status(view, route, service))
         return response
@@ -37,19 +39,32 @@ def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.Route
     return status
 
 
-def _router_warnings(view: Tables) -> list[str]:
-    router = router_service(view)
-    if router is None:
-        return []
-    by_node: dict[str, list[pb.Task]] = {}
-    for task in sorted(view.tasks.find("service", router.id), key=lambda task: -task.created_at.seconds):
-        by_node.setdefault(task.node_id, []).append(task)
-    warnings = [
-        f"the router does not run on {view.hostname(node_id)}: "
-        + next((task.status.err for task in tasks if task.status.err), "it is starting")
-        for node_id, tasks in by_node.items()
-        if any(map(taskstate.is_desired_up, tasks)) and not any(map(taskstate.is_running, tasks))
-    ]
-    if not any(taskstate.is_desired_up(task) for tasks in by_node.values() for task in tasks):
-        return [f"no node runs {ROUTER_NAME}: it needs one with containers that meets its constraints"]
-    return sorted(warnings)[:_WARNINGS_MAX]
+def _router_status(view: Tables) -> pb.ListRoutesResponse:
+    """Without routes."""
+    status = pb.ListRoutesResponse()
+    if not view.services.count("routed", True):
+        return status
+    router, constraints = router_service(view), the_cluster(view).spec.router.constraints
+    ready = (node for node in view.nodes if node.status.state == pb.NODE_STATE_READY)
+    nodes = [node for node in ready if not why_no_routes(node) and node_matches(constraints, node)]
+    if not nodes:
+        status.warnings.append(
+            "no node can run the router: it needs one with containers and overlay networks"
+            + (f" that satisfies {', '.join(constraints)}" if constraints else "")
+        )
+    for node in nodes:
+        tasks = view.tasks.find("slot", (router.id, 0, node.id)) if router is not None else []
+        if any(map(taskstate.is_running, tasks)):
+            continue
+        # The newest may be waiting to replace one that has failed.
+        latest = sorted(tasks, key=lambda task: -task.created_at.ToNanoseconds())[:2]
+        error = next((task.status.err for task in latest if task.status.err), "")
+        status.is_starting |= not error
+        if len(status.warnings) < _WARNINGS_MAX:
+            name = view.hostname(node.id)
+            status.warnings.append(
+                f"the router does not run on {name}: {error}"
+                if error
+                else f"the router is starting on {name}"
+            )
+    return status

@@ -5,6 +5,7 @@ import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
+import { ServiceRoutes } from "./routes.js";
 
 const ServiceVolumes = volumes("ServiceVolumes");
 
@@ -180,12 +181,12 @@ export function Service({ name }) {
   const files = (kind) => row[`${kind}s`].map((id) => nameOf(kind, id)).join(", ");
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
-        ${row.undo && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
+        ${row.undo && !row.isRouter && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
         ${row.replicas != null && html`<${Do} act=${() => scale(row)}>Scale<//>`}
-        <${Do} act=${() => update(row)}>Update<//>
+        ${!row.isRouter && html`<${Do} act=${() => update(row)}>Update<//>`}
         <${Do} act=${() => restart(row)}>Restart<//>
         ${isUneven(row, rows.values()) && html`<${Do} act=${() => rebalance(row)}>Rebalance<//>`}
-        <${Do} act=${() => removeService(row)}>Remove<//>`} />
+        ${!row.isRouter && html`<${Do} act=${() => removeService(row)}>Remove<//>`}`} />
     ${found && html`<section class="problem ${found.severity} of-service" aria-label="Problem"><div><h2><${State} is=${LEVEL[found.severity]}>${found.title}<//></h2>
       ${found.reason && html`<p class="reason">${found.reason}</p>`}</div></section>`}
     <${Facts} of=${[
@@ -203,6 +204,7 @@ export function Service({ name }) {
       ["Autoscaler", row.autoscale],
       ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
+    <${ServiceRoutes} service=${row} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
     <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>

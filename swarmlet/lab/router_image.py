@@ -1,0 +1,57 @@
+"""An image of Traefik for labs, which have no registry: made from the program on this machine. Blocking."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import platform
+import shutil
+import tarfile
+import tempfile
+from pathlib import Path
+
+from swarmlet.lab.cluster import Lab
+
+IMAGE = "swarmlet.invalid/traefik:3"
+"""Names a registry that cannot exist: without a registry in the name, engines would ask Docker Hub."""
+_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+def load(lab: Lab, program: Path) -> None:
+    """Puts IMAGE on every engine of a lab of hosts."""
+    with tempfile.NamedTemporaryFile(suffix=".tar") as file:
+        write(program, Path(file.name))
+        lab.load_image(Path(file.name), "")
+
+
+def write(program: Path, file: Path, name: str = IMAGE) -> None:
+    """As `docker save` would: the tar of a root file system could not have an entry point."""
+    with tempfile.TemporaryFile() as layer, tarfile.open(file, "w") as archive:
+        with tarfile.open(fileobj=layer, mode="w", dereference=True) as root:
+            root.add(program, "traefik")
+            # Some builds need no library, but the loader.
+            for loader in Path("/").glob("lib*/ld-linux*"):
+                root.add(loader)
+        layer.seek(0)
+        digest = hashlib.file_digest(layer, "sha256").hexdigest()
+        layer.seek(0)
+        archive.addfile(archive.gettarinfo(arcname="layer.tar", fileobj=layer), layer)
+        config = {
+            "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
+            "os": "linux",
+            "config": {"Entrypoint": ["/traefik"]},
+            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
+        }
+        manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
+        for member, content in (("config.json", config), ("manifest.json", manifest)):
+            data = json.dumps(content).encode()
+            entry = tarfile.TarInfo(member)
+            entry.size = len(data)
+            archive.addfile(entry, io.BytesIO(data))
+
+
+def find_program(path: str | None = None) -> Path | None:
+    """Traefik, in $PATH unless `path` is given."""
+    found = shutil.which("traefik", path=path)
+    return None if found is None else Path(found)

@@ -1,0 +1,252 @@
+"""Routes through a real Traefik on two hosts, as users see them. One lab; the tests run in order."""
+
+import asyncio
+import http.client
+import json
+import shutil
+import socket
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import aiohttp
+import pytest
+
+from benchmarks.mesh_clients import asking
+from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.routes.router import ROUTER_NAME
+from swarmlet.lab import cluster, hosts
+from tests.e2e.conftest import running_lab
+from tests.engine.engine import EngineMissing, root_file_system
+from tests.network import echo_server, traefik
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+
+NODES = ("manager1", "worker1")
+SHOP = "shop.test"
+WAIT_SECONDS = 180.0
+
+
+class Site:
+    def __init__(self, commands):
+        self.commands = commands
+        self.lab = cluster.Lab.load(commands.directory)
+        self.addresses = {name: self.lab.layout.node(name).address for name in NODES}
+
+    def swarmlet(self, *words, **options):
+        return self.commands.swarmlet(*words, timeout=WAIT_SECONDS, **options)
+
+    def create(self, name, *flags):
+        mounts = python_mounts(echo_server.__file__).items()
+        return self.swarmlet(
+            *("service", "create", "--no-resolve-image", "--name", name, "--update-monitor", "500ms", *flags),
+            *(f"--mount=type=bind,source={source},target={target},readonly" for target, source in mounts),
+            *("--health-cmd", "busybox wget -q -O /dev/null http://127.0.0.1:8000/", "--health-retries=30"),
+            *("--health-interval=2s", IMAGE, PYTHON, "-I", "-S", inside(echo_server.__file__), "8000"),
+            errors=True,
+        )
+
+    def update(self, name, *flags):
+        return self.swarmlet("service", "update", "--no-resolve-image", *flags, name)
+
+    def curl(self, url, *flags, node="worker1"):
+        """Status and body; status 0 without a response."""
+        resolve = ("--connect-to", f"::{self.addresses[node]}:", "--noproxy", "*")
+        words = ["curl", "-sk", "-m", "30", "-w", "%{http_code}", *resolve, *flags, url]
+        output = subprocess.run(words, capture_output=True, text=True, check=False).stdout
+        return int(output[-3:]), output[:-3]
+
+    def service_at(self, url, node="worker1"):
+        status, body = self.curl(url, node=node)
+        return body.split()[0] if status == 200 else status
+
+    def until_served(self, url, expected, node="worker1"):
+        self.until(lambda: self.service_at(url, node) == expected, f"{url} at {node} gives {expected}")
+
+    def until(self, response, what):
+        return self.commands.until(response, what, timeout=WAIT_SECONDS)
+
+    def on(self, node, *command):
+        return self.commands.lab("exec", node, "--", *command)
+
+    def connect(self, node="worker1"):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        connection = http.client.HTTPConnection(SHOP)
+        plain = socket.create_connection((self.addresses[node], 443), timeout=60)
+        connection.sock, connection.auto_open = context.wrap_socket(plain, server_hostname=SHOP), False
+        return connection
+
+    def routers(self):
+        return {task["Node"]: task["ID"] for task in self.commands.tasks(ROUTER_NAME)}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    image = tmp_path_factory.mktemp("routes") / "image.tar"
+    try:
+        hosts.require()
+        traefik.program()
+        image.write_bytes(root_file_system())
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    if shutil.which("curl") is None:
+        pytest.skip("not installed: curl")
+    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
+        site = Site(commands)
+        site.lab.load_image(image, IMAGE)
+        traefik.use_as_router(commands)
+        site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "10s")
+        assert "Warning" not in site.create("shop", "--replicas=2", "--route", "Shop.Test:8000")
+        yield site
+
+
+def test_every_node_serves_the_route_once_the_command_has_returned(site):
+    assert [site.service_at(f"https://{SHOP}/", node) for node in NODES] == ["shop", "shop"]
+    assert site.service_at("https://other.test/") == 404
+    (row,) = site.commands.rows("route", "ls")
+    assert (row["Name"], row["Service"], row["Port"], row["Tasks"]) == (SHOP, "shop", "8000", "2")
+
+
+def test_http_redirects_to_https(site):
+    status, head = site.curl(f"http://{SHOP}/cart?item=1", "-i")
+
+    assert status == 301
+    assert f"Location: https://{SHOP}/cart?item=1\n" in head
+
+
+def test_servers_see_the_clients_address_and_not_what_it_claims(site):
+    with closing(site.connect()) as connection:
+        connection.request("GET", "/", headers={"X-Forwarded-For": "192.0.2.1", "X-Real-Ip": "192.0.2.1"})
+        seen = json.loads(connection.getresponse().read().splitlines()[1])
+        own = connection.sock.getsockname()[0]
+
+    assert (seen["X-Forwarded-For"], seen["X-Real-Ip"]) == (own, own)
+    assert (seen["Host"], seen["X-Forwarded-Proto"]) == (SHOP, "https")
+
+
+def test_one_kept_connection_reaches_all_tasks(site):
+    with closing(site.connect()) as connection:
+        tasks = set()
+        for _ in range(4):
+            connection.request("GET", "/")
+            tasks.add(connection.getresponse().read().splitlines()[0])
+
+    assert len(tasks) == 2
+
+
+async def test_a_websocket_outlives_the_changes_of_other_routes(site):
+    def change_others():
+        site.create("api", "--route", f"{SHOP}/api/:8000", "--route", "bücher.test/@me:8000")
+        site.until_served(f"https://{SHOP}/api", "api")
+        site.until_served("https://xn--bcher-kva.test/@me/1", "api")
+        assert [site.service_at(f"https://{SHOP}{path}") for path in ("/api/1", "/apiary")] == ["api", "shop"]
+        site.update("api", "--detach", "--route-rm", "bücher.test/@me")
+        site.until_served("https://xn--bcher-kva.test/@me/1", 404)
+
+    url = f"https://{site.addresses['worker1']}/"
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(url, ssl=False, headers={"Host": SHOP}) as ws,
+    ):
+        await asyncio.to_thread(change_others)
+        await ws.send_str("still there")
+
+        assert await ws.receive_str() == "still there"
+
+
+def test_tasks_with_routes_cannot_reach_each_other(site):
+    (task,) = site.commands.tasks("api")
+    template = "{{index (index .NetworksAttachments 0).Addresses 0}}"
+    address = site.swarmlet("inspect", "-f", template, task["ID"]).partition("/")[0]
+    wget = ("service", "exec", "shop.1", "busybox", "wget", "-O-", f"http://{address}:8000/")
+
+    assert "refused" in site.swarmlet(*wget, fails=True)
+    site.swarmlet("service", "scale", "--detach", "api=0")
+    site.until_served(f"https://{SHOP}/api", 503)
+    site.swarmlet("service", "rm", "api")
+
+
+async def test_no_request_is_lost_in_an_update_a_scaling_and_a_drain(site):
+    def change():
+        site.update("shop", "--env-add", "VERSION=2")
+        site.swarmlet("service", "scale", "shop=3")
+        site.swarmlet("node", "update", "--availability", "drain", "worker1")
+        site.until(lambda: states() == ["manager1"] * 3, "all tasks have left worker1")
+        site.swarmlet("service", "scale", "shop=1")
+        site.until(lambda: states() == ["manager1"], "two tasks have stopped")
+
+    def states():
+        tasks = site.commands.tasks("shop", running=False)
+        return [task["Node"] for task in tasks if task["CurrentState"].startswith("Running")]
+
+    before = site.routers()
+    urls = [f"https://{SHOP}@{address}/" for address in site.addresses.values()]
+    async with asking(30, urls) as outcomes:
+        await asyncio.to_thread(change)
+
+    assert [outcome.examples for outcome in outcomes.values()] == [[], []]
+    assert {body.split()[1] for outcome in outcomes.values() for body in outcome.bodies} == {"None", "2"}
+    assert site.routers() == before
+
+
+def test_a_task_stops_only_after_its_requests(site):
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(site.service_at, f"https://{SHOP}/slow")
+        site.until(
+            lambda: "slow request" in site.swarmlet("service", "logs", "shop"), "the request has begun"
+        )
+        site.update("shop", "--force")
+
+        assert slow.result() == "shop"
+
+
+@pytest.mark.slow
+def test_the_router_serves_without_its_daemon_and_follows_the_next_one(site):
+    before = site.routers()
+
+    asyncio.run(site.lab.stop_daemon("worker1"))
+    assert site.service_at(f"https://{SHOP}/") == "shop"
+    site.commands.lab("start", "worker1")
+
+    site.update("shop", "--detach", "--route-add", "after.test:8000")
+    site.until_served("https://after.test/", "shop")
+    assert site.routers() == before
+
+
+@pytest.mark.slow
+def test_the_router_comes_back_after_a_reboot_of_its_drained_node(site):
+    site.commands.lab("kill", "worker1")
+    site.commands.lab("start", "worker1")
+
+    site.until_served(f"https://{SHOP}/", "shop")
+
+
+@pytest.mark.slow
+def test_a_port_that_a_program_of_the_host_has_is_reported(site):
+    site.swarmlet("swarm", "update", "--router-constraint-add", "node.role == manager")
+    site.until(lambda: not site.on("worker1", "docker", "ps", "-q"), "the router has left worker1")
+    listen = "import socket, sys; s = socket.create_server(('', 443)); print(flush=True); sys.stdin.read()"
+    words, environment = site.lab.command_on("worker1", [PYTHON, "-c", listen])
+
+    with subprocess.Popen(words, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        site.swarmlet("swarm", "update", "--router-constraint-rm", "node.role==manager")
+        site.until(lambda: "does not run" in site.swarmlet("route", "ls", errors=True), "a warning")
+        warning = site.swarmlet("route", "ls", errors=True).splitlines()[-1]
+
+    assert "the router does not run on worker1" in warning
+    assert "address already in use" in warning
+    site.until_served(f"https://{SHOP}/", "shop")
+
+
+def test_the_router_and_its_files_go_with_the_last_route(site):
+    files = ("find", "/dev/shm", "-name", "routes.yml")
+    assert site.on("worker1", *files)
+
+    site.swarmlet("service", "rm", "shop")
+
+    site.until(lambda: not site.commands.rows("service", "ls"), "no service is left")
+    site.until(lambda: not site.on("worker1", *files), "the router's file is gone")
