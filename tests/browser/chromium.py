@@ -213,13 +213,13 @@ class Page:
 
 
 @asynccontextmanager
-async def a_browser() -> AsyncIterator[Browser]:
+async def a_browser(*flags: str) -> AsyncIterator[Browser]:
     """Leaves no process and no file."""
     home = Path(tempfile.mkdtemp(prefix="swarmlet-chromium-"))
     # Its protection cannot be had by root.
     sandbox = ("--no-sandbox",) if os.geteuid() == 0 else ()
     process = await asyncio.create_subprocess_exec(
-        *(PROGRAM, *_FLAGS, *sandbox, f"--user-data-dir={home}", "about:blank"),
+        *(PROGRAM, *_FLAGS, *flags, *sandbox, f"--user-data-dir={home}", "about:blank"),
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,

@@ -25,7 +25,7 @@ class Echo(http.server.BaseHTTPRequestHandler):
             self.echo_frames(key)
             return
         if self.path.endswith("/slow"):
-            print("slow request", flush=True)
+            os.write(1, b"slow request\n")
             time.sleep(3)
         first = f"{os.environ['SWARMLET_SERVICE_NAME']} {os.environ.get('VERSION')} {socket.gethostname()}"
         body = f"{first}\n{json.dumps({'path': self.path, **dict(self.headers)})}\n".encode()

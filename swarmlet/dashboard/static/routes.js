@@ -7,9 +7,10 @@ import { byName, href, State, Table } from "./parts.js";
 const REFRESH_MS = 5000;
 const MARKS = { valid: "ok", pending: "wait", expiring: "warn", expired: "bad", failed: "bad" };
 
-function RouteTable({ services, withService }) {
+export function ServiceRoutes({ service }) {
+  const services = service.isRouter ? [...all("service").values()] : [service];
   const [status, setStatus] = useState({ certificates: {}, warnings: [] });
-  const rows = services.flatMap((service) => service.routes.map((route) => ({ ...route, id: route.name, service }))).sort(byName);
+  const rows = services.flatMap((each) => each.routes.map((route) => ({ ...route, id: route.name, service: each }))).sort(byName);
   useEffect(() => {
     // A lost connection is announced by the page itself.
     const refresh = () => document.hidden || ask("/api/routes").then(setStatus, () => {});
@@ -20,16 +21,11 @@ function RouteTable({ services, withService }) {
   const state = (row) => Object.hasOwn(status.certificates, row.name) && status.certificates[row.name];
   const columns = [
     ["Route", (row) => html`<a href="https://${row.name}" target="_blank" rel="noreferrer">${row.name}</a>`],
-    withService && ["Service", (row) => html`<a href=${href("services", row.service)}>${row.service.name}</a>`],
+    service.isRouter && ["Service", (row) => html`<a href=${href("services", row.service)}>${row.service.name}</a>`],
     ["Port", (row) => row.port, "wide"],
     ["Certificate", (row) => state(row) && html`<${State} is=${MARKS[state(row).word]}>${state(row).word} ${state(row).detail}<//>`],
   ];
   return html`<section><h2>Routes</h2>
     <${Table} label="Routes" rows=${rows} columns=${columns.filter(Boolean)} below=${(row) => state(row).error && html`<p class="reason">${state(row).error}</p>`} />
     ${status.warnings.map((text) => html`<p class="reason">${text}</p>`)}</section>`;
-}
-
-export function ServiceRoutes({ service }) {
-  const services = service.isRouter ? [...all("service").values()] : [service];
-  return services.some((each) => each.routes.length > 0) && html`<${RouteTable} services=${services} withService=${service.isRouter} />`;
 }

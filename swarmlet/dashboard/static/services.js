@@ -2,11 +2,11 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
-import { ServiceRoutes } from "./routes.js";
 
+const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
 const ServiceVolumes = volumes("ServiceVolumes");
 
 const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
@@ -204,7 +204,7 @@ export function Service({ name }) {
       ["Autoscaler", row.autoscale],
       ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
-    <${ServiceRoutes} service=${row} />
+    ${(row.isRouter || row.routes.length > 0) && html`<${ServiceRoutes} service=${row} />`}
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
     <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>

@@ -36,6 +36,7 @@ class FakeAgent:
         self.tasks: dict[str, pb.Task] = {}
         self.services: dict[str, pb.ServiceEndpoints] = {}
         self.secrets: dict[str, pb.Secret] = {}
+        self.for_router: list[pb.RouterAssignments] = []
         self.networks: dict[str, pb.Network] = {}
         self.nodes: dict[str, pb.NodeAddress] = {}
         self.info: pb.SessionInfo | None = None
@@ -177,6 +178,7 @@ class FakeAgent:
             self.networks.clear()
             if not assignments.keeps_nodes:
                 self.nodes.clear()
+        self.for_router += [assignments.router] if assignments.HasField("router") else []
         self.services_told += len(assignments.services)
         self.services_digest = assignments.services_digest or self.services_digest
         self.nodes_digest = assignments.nodes_digest or self.nodes_digest
