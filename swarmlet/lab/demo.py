@@ -11,10 +11,13 @@ import contextlib
 import os
 import re
 import shlex
+import ssl
+import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from time import monotonic
 
+import aiohttp
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -22,7 +25,7 @@ from rich.table import Table
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_running
-from swarmlet.lab import cluster, example, processes
+from swarmlet.lab import cluster, example, hosts, processes, router_image
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
@@ -30,6 +33,7 @@ from swarmlet.lab.loadgen import LoadGenerator, fetch
 from swarmlet.util.task_set import cancel
 
 SERVICE = "web"
+ROUTE = "web.test"
 REQUESTS_PER_SECOND = 100
 CONVERGE_TIMEOUT_SECONDS = 60.0
 WRITE_TIMEOUT_SECONDS = 15.0
@@ -43,6 +47,7 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
     began = monotonic()
     show = Show()
     show.title("swarmlet: three managers, one service, real failures")
+    may_use_engines = runtime != "process"
     runtime = await _usable_runtime(runtime, show)
     chosen = [] if directory is None else ["--dir", str(directory)]
     try:
@@ -55,6 +60,8 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
     finally:
         if not keep:
             await _down(show, place, chosen)
+    if may_use_engines and not show.broken and await asyncio.to_thread(_can_route):
+        await _route(show)
     if keep:
         show.report(
             f"the lab is still up in {place}; end it with: {shlex.join(['swarmlet', 'lab', 'down', *chosen])}"
@@ -95,6 +102,58 @@ async def _down(show: Show, place: Path, chosen: list[str]) -> None:
     await asyncio.to_thread(cluster.down, place)
     left = cluster.traces(place)
     show.holds("no process, socket, rule or file of it is left", not left, ", ".join(left))
+
+
+def _can_route() -> bool:
+    try:
+        hosts.require()
+        return example.static_busybox() is not None and router_image.is_at_hand()
+    except SwarmletError:
+        return False
+
+
+async def _route(show: Show) -> None:
+    """In a lab of its own: routes need overlay networks, and so a host."""
+    show.chapter("A host name with HTTPS, on a host with an engine of its own")
+    # Short: a socket's path has at most 107 characters.
+    with tempfile.TemporaryDirectory(prefix="swl-", dir="/tmp") as parent:
+        place = Path(parent, "lab")
+        show.command(["swarmlet", "lab", "up", "--hosts", "--managers", "1", "--dir", str(place)])
+        try:
+            await _serve_route(
+                show, await cluster.up(place, managers=1, workers=0, runtime="docker", hosts=True)
+            )
+        except (SwarmletError, OSError, aiohttp.ClientError) as error:
+            show.holds("the route answers", False, str(error))
+        finally:
+            if layouts.exists(place):
+                show.command(["swarmlet", "lab", "down", "--dir", str(place)])
+                await asyncio.to_thread(cluster.down, place)
+
+
+async def _serve_route(show: Show, lab: Lab) -> None:
+    image = await asyncio.to_thread(router_image.load, lab, router_image.find_program())
+    image_and_command = await asyncio.to_thread(example.prepare_hosts, lab)
+    await _swarmlet(show, lab, "swarm", "update", "--router-image", image)
+    began = monotonic()
+    await _swarmlet(
+        show,
+        lab,
+        *("service", "create", "--name", SERVICE, "--route", f"{ROUTE}:{example.TARGET_PORT}"),
+        *("--env", "VERSION=1", "--update-monitor", "1s", "--no-resolve-image", *image_and_command),
+    )
+    show.time("route served by HTTPS", monotonic() - began)
+    await _swarmlet(show, lab, "route", "ls")
+    (node,) = lab.layout.nodes
+    async with lab.connect(node.name) as client:
+        got = await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=WRITE_TIMEOUT_SECONDS))
+    trust = ssl.create_default_context(cadata=got.cluster.tls_info.trust_root)
+    show.command(["curl", "--cacert", "ca.pem", "--connect-to", f"::{node.address}:", f"https://{ROUTE}/"])
+    async with aiohttp.ClientSession(headers={"Host": ROUTE}) as session:
+        async with session.get(f"https://{node.address}/", ssl=trust, server_hostname=ROUTE) as response:
+            page = await response.text()
+    show.output(page)
+    show.holds(f"{ROUTE} answers, with a certificate from the swarm's root (swarm ca)", "version 1" in page)
 
 
 class Story:
@@ -244,23 +303,7 @@ class Story:
         return f"http://{self._lab.layout.node(name).address}:{example.PUBLISHED_PORT}/"
 
     async def _swarmlet(self, *words: str) -> None:
-        """Runs a command as shown, against a live manager."""
-        self._show.command(["swarmlet", *words])
-        host = self._lab.live_managers()[0].host
-        process = await asyncio.create_subprocess_exec(
-            *cluster.program(),
-            *words,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, "SWARMLET_HOST": host},
-        )
-        output, _ = await process.communicate()
-        self._show.output(_without_progress(output.decode(errors="replace")))
-        if process.returncode != 0:
-            raise FailedPrecondition(
-                f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}"
-            )
+        await _swarmlet(self._show, self._lab, *words)
 
     async def _request_leader(self) -> NodeClient:
         return self._lab.connect(await self._lab.leader())
@@ -332,6 +375,24 @@ class Story:
         if not done:
             raise FailedPrecondition(f"no write was accepted within {WRITE_TIMEOUT_SECONDS:.0f} s")
         return took
+
+
+async def _swarmlet(show: Show, lab: Lab, *words: str) -> None:
+    """Runs a command as shown, against a live manager."""
+    show.command(["swarmlet", *words])
+    host = lab.live_managers()[0].host
+    process = await asyncio.create_subprocess_exec(
+        *cluster.program(),
+        *words,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "SWARMLET_HOST": host},
+    )
+    output, _ = await process.communicate()
+    show.output(_without_progress(output.decode(errors="replace")))
+    if process.returncode != 0:
+        raise FailedPrecondition(f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}")
 
 
 def _without_progress(output: str) -> str:

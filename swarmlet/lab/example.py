@@ -12,10 +12,14 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.lab import containers, engines
 from swarmlet.runtime.engine_address import engine_url, socket_path
+
+if TYPE_CHECKING:
+    from swarmlet.lab.cluster import Lab
 
 TARGET_PORT = 8000
 PUBLISHED_PORT = 8080
@@ -63,7 +67,7 @@ def image() -> str:
     """The name of a busybox image on the default engine; made or pulled if it is missing. Blocking."""
     if containers.has_image(IMAGE):
         return IMAGE
-    path, binary = socket_path(engine_url()), _static_busybox()
+    path, binary = socket_path(engine_url()), static_busybox()
     if path is not None and binary is not None:
         with tempfile.NamedTemporaryFile() as file:
             _write_root_file_system(binary, Path(file.name))
@@ -79,7 +83,17 @@ def image() -> str:
     return _FALLBACK_IMAGE
 
 
-def _static_busybox() -> Path | None:
+def prepare_hosts(lab: Lab) -> list[str]:
+    """As `prepare`, for a lab of hosts with engines; needs `static_busybox`. Blocking."""
+    binary = static_busybox()
+    assert binary is not None
+    with tempfile.NamedTemporaryFile() as file:
+        _write_root_file_system(binary, Path(file.name))
+        lab.load_image(Path(file.name), IMAGE)
+    return [IMAGE, "sh", "-c", _BUSYBOX_SERVER]
+
+
+def static_busybox() -> Path | None:
     found = shutil.which("busybox", path=_TASK_PATH)
     if found is None:
         return None

@@ -1,4 +1,4 @@
-"""An image of Traefik for labs, which have no registry: made from the program on this machine. Blocking."""
+"""An image of Traefik for labs, which have no registry: from this machine's program or engine. Blocking."""
 
 from __future__ import annotations
 
@@ -11,18 +11,36 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from swarmlet.api.routes.router import DEFAULT_IMAGE
+from swarmlet.lab import containers, engines
 from swarmlet.lab.cluster import Lab
+from swarmlet.runtime.engine_address import engine_url
 
 IMAGE = "swarmlet.invalid/traefik:3"
 """Names a registry that cannot exist: without a registry in the name, engines would ask Docker Hub."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-def load(lab: Lab, program: Path) -> None:
-    """Puts IMAGE on every engine of a lab of hosts."""
+def is_at_hand() -> bool:
+    return find_program() is not None or (
+        containers.engine_responds() and containers.has_image(DEFAULT_IMAGE)
+    )
+
+
+def load(lab: Lab, program: Path | None) -> str:
+    """Puts an image on every engine of a lab of hosts, and returns its name.
+
+    It is made from the program; without one it is the router's default image, from this machine's engine.
+    """
     with tempfile.NamedTemporaryFile(suffix=".tar") as file:
-        write(program, Path(file.name))
+        if program is not None:
+            write(program, Path(file.name))
+        else:
+            with engines.client(engine_url()) as api:
+                file.writelines(api.get_image(DEFAULT_IMAGE))
+            file.flush()
         lab.load_image(Path(file.name), "")
+    return DEFAULT_IMAGE if program is None else IMAGE
 
 
 def write(program: Path, file: Path, name: str = IMAGE) -> None:

@@ -20,12 +20,12 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, engines, hosts
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
+from tests.network import traefik
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
 NODE = "manager1"
 IMAGE = "socket-test:1"
-TRAEFIK = shutil.which("traefik", path=f"/var/cache/swarmlet/traefik/bin:{os.environ.get('PATH', '')}")
 TRAEFIK_FLAGS = (
     '"--global.checkNewVersion=false", "--global.sendAnonymousUsage=false", '
     '"--providers.swarm.refreshSeconds=1"'
@@ -132,11 +132,13 @@ def test_users_in_the_container_need_the_group_of_the_engines_socket(host: Host)
 
 
 def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:
-    if TRAEFIK is None:
-        pytest.skip("no Traefik: micromamba create -p /var/cache/swarmlet/traefik -c conda-forge traefik")
+    try:
+        program = traefik.program()
+    except EngineMissing as reason:
+        pytest.skip(str(reason))
     image = io.BytesIO()
     with tarfile.open(fileobj=image, mode="w", dereference=True) as tar:
-        tar.add(TRAEFIK, "traefik")
+        tar.add(program, "traefik")
         # It needs no library, but the loader.
         for loader in Path("/").glob("lib*/ld-linux*"):
             tar.add(loader)
