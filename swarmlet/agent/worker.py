@@ -202,6 +202,7 @@ class Worker:
         is_here = task.id in self._leftovers
         self._leftovers.discard(task.id)
         self._tasks[task.id] = machine
+        self.routers.expect(task, machine.life)
         self._task_added.set()
         self._task_added.clear()
         if was_started and not is_here:

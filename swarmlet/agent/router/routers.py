@@ -59,9 +59,21 @@ class Routers:
         self._version = 0
         """Counts the assignments. While it is 0, an adopted router keeps the configuration that it has."""
         self._routers: set[_Router] = set()
+        self._expected: set[str] = set()
+        """The tasks of routers that serve, but that this daemon has not reached yet."""
         self._draining: dict[str, float] = {}
         """By the address of a task that routers have dropped: until when its requests are waited for."""
         self._changed = asyncio.Event()
+
+    def expect(self, task: pb.Task, life: asyncio.Task[None]) -> None:
+        """Call for every new task machine: `applied` also waits for a router that is still being adopted."""
+        if is_router(task) and task.status.state == pb.TASK_STATE_RUNNING:
+            self._expected.add(task.id)
+            life.add_done_callback(lambda _: self._stop_expecting(task.id))
+
+    def _stop_expecting(self, task_id: str) -> None:
+        self._expected.discard(task_id)
+        self._notify()
 
     def take(self, assignments: pb.Assignments, table: EndpointTable) -> None:
         """`table` is the result of the assignments."""
@@ -84,6 +96,7 @@ class Routers:
         Their requests to draining tasks have then ended, or have had REQUESTS_SECONDS to do so.
         """
         version = self._version
+        await self._until(lambda: not self._expected)
         await self._until(lambda: all(r.instance is None or r.applied >= version for r in self._routers))
         loop = asyncio.get_running_loop()
         while awaited := {address for address, until in self._draining.items() if until > loop.time()}:
@@ -123,6 +136,7 @@ class Routers:
             if not is_adopted:
                 await self._first_applied(router, controller)
             router.instance = instance
+            self._stop_expecting(task.id)
             yield
 
     async def _first_applied(self, router: _Router, controller: TaskController) -> None:
