@@ -430,7 +430,7 @@ def check_placement(cluster: Cluster, node: pb.Node, tasks: Iterable[pb.Task]) -
             cluster.placed.add(task.id)
             assert node_matches(task.spec.placement.constraints, node), f"{task.id} is where it must not be"
             assert node.status.state == pb.NODE_STATE_READY, f"{task.id} is given to a node that is not ready"
-            assert node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+            assert node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE or task.endpoint.spec.is_router
 
 
 def check_slot(cluster: Cluster, slot: object, tasks: list[pb.Task]) -> None:

@@ -1,7 +1,10 @@
 """Routes by flags and in stacks, against the real Control."""
 
+import asyncio
+
 import pytest
 
+from swarmlet.api.features import ROUTES_LEVEL
 from swarmlet.api.routes.spec import route_text
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
@@ -18,6 +21,15 @@ def objects():
     network = a_network("host")
     network.spec.driver_configuration.name = "host"
     return [network]
+
+
+@pytest.fixture(autouse=True)
+def feature_level(cluster: Cluster):
+    def change(tx):
+        with tx.edit(tx.view.cluster()) as changed:
+            changed.feature_level = ROUTES_LEVEL
+
+    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(change), cluster.loop).result()
 
 
 def create(cluster: Cluster, name, *flags):
