@@ -352,7 +352,7 @@ class Agent:
                 await asyncio.sleep(TAKE_UP_AGAIN_SECONDS)
                 if self._table is not table:
                     return
-            await self._worker.routers.applied()
+            await self._worker.routers.drained()
             await session.send(pb.AgentMessage(applied=pb.AssignmentsApplied(version=version)))
         except SwarmletError as error:
             log.debug("version not confirmed", version=version, error=str(error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 
 import structlog
@@ -21,6 +22,8 @@ OF_PORTS_AT_ONCE_MAX = 200
 """For one service's published ports: every command that waits for a service has them examined."""
 TIMEOUT_SECONDS = 15.0
 """For one report; what takes longer is reported as such."""
+ROUTER_SECONDS = 4.0
+"""How long a report waits for the router before that."""
 
 log = structlog.get_logger(__name__)
 
@@ -58,6 +61,10 @@ class NetworkDiagnostics:
 
     async def _diagnose(self, examination: pb.NetworkExamination) -> None:
         began = self._now()
+        if examination.service_id:
+            # Commands that wait for a service take the report to mean that its routes work here.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._worker.routers.applied(), ROUTER_SECONDS)
         report = await self._seen(examination)
         report.examination_id = examination.id
         report.began.FromDatetime(began)

@@ -1,4 +1,4 @@
-"""Translates the endpoint table into Traefik's dynamic configuration. Pure.
+"""Translates the endpoint table into Traefik's dynamic configuration.
 
 Names and paths go into rules as they are: control has accepted only characters that mean nothing there.
 """
@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.api import pb
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
 from swarmlet.api.routes.spec import route_name, target_in_endpoint
@@ -79,10 +80,9 @@ def traefik_config(
         "rule": f"Path(`{marker}`)",
         "service": "noop@internal",
     }
+    config["tls"] = {"stores": {"default": {"defaultCertificate": _files(default_certificate())}}}
     if certificates:
-        # Traefik takes the content of a file in place of its name.
-        pairs = [{"certFile": c.chain_pem, "keyFile": c.key_pem.decode()} for c in certificates.values()]
-        config["tls"] = {"certificates": pairs}
+        config["tls"]["certificates"] = list(map(_files, certificates.values()))
     draining = (a for s in table.services for _, a in _tasks(s, pb.ENDPOINT_STATE_DRAINING, ingress_id))
     return TraefikConfig(_dump(config), marker, frozenset(draining))
 
@@ -126,6 +126,11 @@ def _balancer(addresses: Iterable[str]) -> Json:
     """Of tasks, not of the virtual IP: behind that, kept connections would all stay with one task."""
     servers = [{"url": f"http://{address}"} for address in addresses]
     return {"loadBalancer": {"serversTransport": "tasks"} | ({"servers": servers} if servers else {})}
+
+
+def _files(pair: pb.KeyPair) -> Json:
+    """Traefik takes the content of a file in place of its name."""
+    return {"certFile": pair.chain_pem, "keyFile": pair.key_pem.decode()}
 
 
 def _dump(value: object) -> bytes:

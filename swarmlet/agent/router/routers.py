@@ -91,13 +91,14 @@ class Routers:
         self._notify()
 
     async def applied(self) -> None:
-        """Returns when the routers serve by the assignments so far.
-
-        Their requests to draining tasks have then ended, or have had REQUESTS_SECONDS to do so.
-        """
+        """Returns when the routers serve by the assignments so far."""
         version = self._version
         await self._until(lambda: not self._expected)
         await self._until(lambda: all(r.instance is None or r.applied >= version for r in self._routers))
+
+    async def drained(self) -> None:
+        """As `applied`; and their requests to draining tasks have ended, or have had REQUESTS_SECONDS."""
+        await self.applied()
         loop = asyncio.get_running_loop()
         while awaited := {address for address, until in self._draining.items() if until > loop.time()}:
             if not await self._has_connections(awaited):

@@ -50,21 +50,23 @@ class PortWaiter:
         try:
             self._request_until_response(client, service.id, running_seconds)
             if service.spec.endpoint_spec.routes:
-                self._await_router(client)
+                self._await_router(client, service)
         except CliError as error:
             self.error = error
         self.is_over = True
 
-    def _await_router(self, client: Client) -> None:
+    def _await_router(self, client: Client, service: pb.Service) -> None:
         """The first route makes it. That it fails on some node is not the service's fault: a warning."""
         deadline = time.monotonic() + ROUTER_TIMEOUT_SECONDS
         while True:
             response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
             if not response.is_starting or time.monotonic() > deadline:
-                self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
-                return
+                break
             self.missing = response.warnings[0]
             time.sleep(2 * AGAIN_SECONDS)
+        self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
+        # Nodes report once their routers have applied all changes so far.
+        _send_request(client, client.get(pb.Service, service.id))
 
     def _request_until_response(self, client: Client, service_id: str, running_seconds: float) -> None:
         began = time.monotonic()
