@@ -133,7 +133,7 @@ async def _route(show: Show) -> None:
 
 async def _serve_route(show: Show, lab: Lab) -> None:
     image = await asyncio.to_thread(router_image.load, lab, router_image.find_program())
-    image_and_command = await asyncio.to_thread(example.prepare_hosts, lab)
+    image_and_command = await asyncio.to_thread(example.prepare_hosts, lab.load_image)
     await _swarmlet(show, lab, "swarm", "update", "--router-image", image)
     began = monotonic()
     await _swarmlet(

@@ -11,15 +11,12 @@ import shutil
 import sys
 import tarfile
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.lab import containers, engines
 from swarmlet.runtime.engine_address import engine_url, socket_path
-
-if TYPE_CHECKING:
-    from swarmlet.lab.cluster import Lab
 
 TARGET_PORT = 8000
 PUBLISHED_PORT = 8080
@@ -83,13 +80,13 @@ def image() -> str:
     return _FALLBACK_IMAGE
 
 
-def prepare_hosts(lab: Lab) -> list[str]:
+def prepare_hosts(load_image: Callable[[Path, str], None]) -> list[str]:
     """As `prepare`, for a lab of hosts with engines; needs `static_busybox`. Blocking."""
     binary = static_busybox()
     assert binary is not None
     with tempfile.NamedTemporaryFile() as file:
         _write_root_file_system(binary, Path(file.name))
-        lab.load_image(Path(file.name), IMAGE)
+        load_image(Path(file.name), IMAGE)
     return [IMAGE, "sh", "-c", _BUSYBOX_SERVER]
 
 
