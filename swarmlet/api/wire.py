@@ -8,6 +8,9 @@ LEADER_TRAILER = "swarmlet-leader"
 STALE_METADATA = "swarmlet-stale"
 """On a read that a manager may answer from its own state at once, however old that is."""
 
+AUTHOR_METADATA = "swarmlet-author-bin"
+"""On a change that a manager forwards: the encoded `Author`. Ignored on the local socket."""
+
 MAJORITY_LOST_TRAILER = "swarmlet-majority-lost"
 """On an error of a manager that cannot reach enough others for there to be a leader."""
 

@@ -10,21 +10,24 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotLeader, UnknownOutcome
+from swarmlet.api.errors import NotFound, NotLeader, UnknownOutcome
 from swarmlet.control.agents import AgentCaller, request_each
+from swarmlet.control.audit import AuditedAgents, AuthoredControl, annotate
 from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
 from swarmlet.control.events import EventLog
 from swarmlet.control.executions import execute, service_stats
-from swarmlet.control.interface import R
-from swarmlet.control.leader_only import while_leading
+from swarmlet.control.interface import ControlInterface, R
+from swarmlet.control.leader_only import not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
 from swarmlet.control.resources import volume_calls, volume_moves
 from swarmlet.control.resources.access import AccessTokens
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
+from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.routes import Routes
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
@@ -36,7 +39,18 @@ from swarmlet.control.watch import Watches
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class Control(
-    Clusters, AccessTokens, Nodes, Services, Webhooks, Tasks, Payloads, Networks, Routes, Volumes, Watches
+    Clusters,
+    AccessTokens,
+    Nodes,
+    Services,
+    Revisions,
+    Webhooks,
+    Tasks,
+    Payloads,
+    Networks,
+    Routes,
+    Volumes,
+    Watches,
 ):
     """The service Control on one manager; the methods are those of the rpcs."""
 
@@ -46,6 +60,12 @@ class Control(
 
     def __post_init__(self) -> None:
         self.event_log = EventLog(self.store, now=self.now)
+        self.store.annotate = partial(annotate, self.store)
+        self.agents = AuditedAgents(self.agents, self.store)
+
+    def by(self, author: pb.Author) -> ControlInterface:
+        """The same control, with its changes and commands recorded for `author`."""
+        return AuthoredControl(self, author)
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         """Raises NotLeader or Unavailable if this manager cannot be sure that it leads."""
@@ -69,6 +89,15 @@ class Control(
 
     def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
         return self._once(execute(self.store.view, self.agents, requests))
+
+    async def record_exec(self, request: pb.RecordExecRequest) -> pb.RecordExecResponse:
+        """Raises NotFound for an unknown task."""
+        if not self.consensus.is_leader:
+            raise not_leader(self.consensus)
+        if self.store.view.tasks.get(request.task_id) is None:
+            raise NotFound(f"task {request.task_id} not found")
+        await self.store.record(operation_id=request.operation_id)
+        return pb.RecordExecResponse(index=self.store.applied_index)
 
     def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
         own_id = self.consensus.node_id

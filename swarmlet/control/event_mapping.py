@@ -21,9 +21,10 @@ ACTIONS = {
 CONTAINER = "container"
 VOLUME = "volume"
 SCOPE = "swarm"
+AUTHOR = "author"
 # Docker has the last two too; a swarm reports no events of them.
 _BY_NAME = ("node", "service", "network", "secret", "config", CONTAINER, VOLUME, "plugin", "daemon")
-FILTERS = frozenset({"type", "event", "scope", "label", "image", *_BY_NAME})
+FILTERS = frozenset({"type", "event", "scope", "label", "image", AUTHOR, *_BY_NAME})
 _LABEL = "com.docker.swarm."
 
 
@@ -100,9 +101,17 @@ def is_wanted(event: pb.Event, desired: Wanted) -> bool:
         return False
     if "image" in desired and not has_prefix(attributes.get("image", ""), desired["image"]):
         return False
+    if AUTHOR in desired and not _is_by(event.author, desired[AUTHOR]):
+        return False
     if not has_labels(attributes, desired.get("label", ())):
         return False
     return all(_is_of(event, key, desired[key]) for key in _BY_NAME if key in desired)
+
+
+def _is_by(author: pb.Author, wanted: Sequence[str]) -> bool:
+    """By name, by kind, or by both. Not by the attribute, which a container's label may be."""
+    known = (author.name, author.kind, f"{author.kind}:{author.name}")
+    return bool(author.kind) and any(text in known for text in wanted)
 
 
 def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:

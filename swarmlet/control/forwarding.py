@@ -24,6 +24,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
+from swarmlet.api.wire import AUTHOR_METADATA
 from swarmlet.control.grpc import ConnectionLost, call, converse, stream
 from swarmlet.control.interface import (
     A,
@@ -39,6 +40,7 @@ from swarmlet.control.interface import (
     Unary,
 )
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.store.authors import NODE
 from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
@@ -138,8 +140,8 @@ class ForwardingControl(ControlInterface):
 
     def _leaders(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
         if self.consensus.is_leader:
-            return operation.of(self.control)(request)
-        return stream(getattr(self.connect(self._other_leader()), operation.rpc), request)
+            return self._own(operation)(request)
+        return stream(self._remote(self._other_leader(), operation), request)
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
@@ -156,9 +158,9 @@ class ForwardingControl(ControlInterface):
             seen = await self._pause(seen, deadline, is_uncertain=False)
         try:
             if self.consensus.is_leader:
-                outputs = operation.of(self.control)(requests)
+                outputs = self._own(operation)(requests)
             else:
-                outputs = converse(getattr(self.connect(leader), operation.rpc), requests)
+                outputs = converse(self._remote(leader, operation), requests)
             async with aclosing(outputs):
                 async for output in outputs:
                     yield output
@@ -171,6 +173,23 @@ class ForwardingControl(ControlInterface):
         return self.control.pull_auth(service_id)
 
     # ---- the way to the leader
+
+    def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """The method of this manager, while it leads."""
+        return operation.of(self.control.by(self._author()))
+
+    def _remote(self, leader: pb.RaftMember, operation: Operation[Q, A]) -> Any:
+        """The method of a stub for the leader. A change carries its author along."""
+        method = getattr(self.connect(leader), operation.rpc)
+        if not operation.is_change:
+            return method
+        return functools.partial(method, metadata=[(AUTHOR_METADATA, self._author().SerializeToString())])
+
+    def _author(self) -> pb.Author:
+        hostname = self.control.store.view.hostname(self.consensus.node_id)
+        if (author := self.options.author) is None:
+            return pb.Author(kind=NODE, name=hostname)
+        return pb.Author(kind=author.kind, name=author.name, node=hostname)
 
     def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + min(DEADLINE_SECONDS, self.options.timeout_seconds)
@@ -215,7 +234,7 @@ class ForwardingControl(ControlInterface):
             return response
         try:
             async with asyncio.timeout_at(deadline):
-                return await operation.of(self.control)(request)
+                return await self._own(operation)(request)
         except TimeoutError:
             raise no_leader(self.consensus, self.control.store.view, is_uncertain=True) from None
 
@@ -227,7 +246,7 @@ class ForwardingControl(ControlInterface):
         A read, which can be repeated, is also given up once there is no leader.
         """
         remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
-        method: Callable[..., Awaitable[R]] = getattr(self.connect(leader), operation.rpc)
+        method: Callable[..., Awaitable[R]] = self._remote(leader, operation)
         response = asyncio.ensure_future(call(method, request, timeout=remaining))
         waits: list[asyncio.Future[Any]] = [response]
         try:

@@ -14,7 +14,7 @@ from swarmlet.api.logposition import LogPosition
 from swarmlet.control.forwarding import DEADLINE_SECONDS
 from swarmlet.control.interface import CallOptions, ControlInterface, Unary
 from swarmlet.registry.pinning import pin, warnings_of
-from swarmlet.registry.reference import ImageReference
+from swarmlet.registry.reference import have_same_registry
 
 LEADERLESS_TIMEOUT_SECONDS: Final = 30.0
 """How long a reader waits for a new leader."""
@@ -81,7 +81,7 @@ async def pin_image(node: Node, task: pb.TaskSpec, current: pb.Service | None = 
     auth = container.pull_auth
     if not auth and current is not None:
         before = current.spec.task_template.container_spec.image
-        auth = node.control().pull_auth(current.id) if _have_same_registry(before, container.image) else b""
+        auth = node.control().pull_auth(current.id) if have_same_registry(before, container.image) else b""
     pinned = await asyncio.to_thread(pin, container.image, auth)
     pinned.put_into(task)
     return warnings_of([pinned])
@@ -93,11 +93,3 @@ async def _is_for_containers(node: Node) -> bool:
         return True
     listed = await node.control().list_nodes(pb.ListNodesRequest())
     return any(each.description.engine.runtime == "docker" for each in listed.nodes)
-
-
-def _have_same_registry(image: str, other: str) -> bool:
-    """Whether both images are in the same registry; false for invalid names."""
-    try:
-        return ImageReference.parse(image).host == ImageReference.parse(other).host
-    except ValueError:
-        return False

@@ -17,10 +17,20 @@ import grpc
 import grpc.aio
 import structlog
 
+from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome, from_code
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.api.wire import LEADER_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA
-from swarmlet.control.interface import OPERATIONS, CallOptions, ControlInterface, Q, R, Stream, Unary
+from swarmlet.api.wire import AUTHOR_METADATA, LEADER_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA
+from swarmlet.control.interface import (
+    OPERATIONS,
+    CallOptions,
+    ControlInterface,
+    Operation,
+    Q,
+    R,
+    Stream,
+    Unary,
+)
 from swarmlet.control.quorum_errors import QuorumLost, QuorumLostMeanwhile
 from swarmlet.transport.grpc_streams import CallStatus, raise_if_cancelled, sending
 
@@ -35,6 +45,8 @@ RESPONSE_MARGIN_SECONDS = 0.5
 
 ControlSource = Callable[[CallOptions], ControlInterface]
 """Returns the present control for a call with these options."""
+Identify = Callable[[Any], Awaitable[pb.Author | None]]
+"""Returns the author of a call, by its context."""
 
 if TYPE_CHECKING:
     _Context = grpc.aio.ServicerContext[Any, Any]
@@ -110,42 +122,59 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
 # ---- the server's side
 
 
-def add_control_to_server(control: ControlSource, server: grpc.aio.Server) -> None:
+async def forwarded_author(context: _Context) -> pb.Author | None:
+    """Only for servers that admit nobody but managers: it is what the caller says."""
+    encoded = dict(context.invocation_metadata() or ()).get(AUTHOR_METADATA)
+    return pb.Author.FromString(encoded) if isinstance(encoded, bytes) else None
+
+
+async def _nobody(_: object) -> None:
+    return None
+
+
+def add_control_to_server(
+    control: ControlSource, server: grpc.aio.Server, identify: Identify = _nobody
+) -> None:
     """Registers `control` as the service that answers on `server`."""
     servicer = SimpleNamespace()
     for operation in OPERATIONS:
         response = _responses if operation.is_stream else _respond
-        setattr(servicer, operation.rpc, functools.partial(response, control, operation))
+        setattr(servicer, operation.rpc, functools.partial(response, control, identify, operation))
     control_pb2_grpc.add_ControlServicer_to_server(cast(control_pb2_grpc.ControlServicer, servicer), server)
 
 
-def _options(context: _Context) -> CallOptions:
+async def _options(context: _Context, identify: Identify, operation: Operation[Any, Any]) -> CallOptions:
+    author = await identify(context) if operation.is_change else None
     may_be_stale = STALE_METADATA in dict(context.invocation_metadata() or ())
     remaining = context.time_remaining()
     if remaining is None:
-        return CallOptions(may_be_stale)
-    return CallOptions(may_be_stale, remaining - min(RESPONSE_MARGIN_SECONDS, remaining / 2))
+        return CallOptions(may_be_stale, author=author)
+    return CallOptions(may_be_stale, remaining - min(RESPONSE_MARGIN_SECONDS, remaining / 2), author)
 
 
 async def _respond(
     control: ControlSource,
+    identify: Identify,
     operation: Unary[Q, R],
     request: Q,
     context: _Context,
 ) -> R:
     async with reporting_errors(context):
-        return await operation.of(control(_options(context)))(request)
+        options = await _options(context, identify, operation)
+        return await operation.of(control(options))(request)
 
 
 async def _responses(
     control: ControlSource,
+    identify: Identify,
     operation: Stream[Q, R],
     request: Q,
     context: _Context,
 ) -> AsyncGenerator[R, None]:
     async with reporting_errors(context):
+        options = await _options(context, identify, operation)
         # The generator holds a subscription: it must end with the call, not at the next garbage collection.
-        async with aclosing(operation.of(control(_options(context)))(request)) as responses:
+        async with aclosing(operation.of(control(options))(request)) as responses:
             async for response in responses:
                 yield response
 

@@ -5,7 +5,8 @@ The daemon itself calls it as others do over the network, protobuf in and out:
     answer = await control.create_service(pb.CreateServiceRequest(spec=spec))
     async with aclosing(control.watch(pb.WatchRequest())) as responses: ...
 
-A new operation needs its rpc, a line here, and the method of `Control` that carries it out.
+A new operation needs its rpc, a line here, and the method of `Control` that carries it out. Forwarding,
+permissions and the audit log follow from the line.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ class CallOptions:
     """Whether a read may return this manager's own state at once, however old it is."""
     timeout_seconds: float = float("inf")
     """How long the caller waits; Control's own limits also apply."""
+    author: pb.Author | None = None
+    """Whom changes are recorded for; the daemon itself if absent. Never what a client claims to be."""
 
 
 class Handling(Enum):
@@ -69,7 +72,13 @@ class Operation(Generic[Q, A]):
     rpc: str
 
     def __init__(
-        self, handling: Handling, request: type[Any], response: type[Any], *, collected: str = ""
+        self,
+        handling: Handling,
+        request: type[Any],
+        response: type[Any],
+        *,
+        collected: str = "",
+        is_change: bool = False,
     ) -> None:
         self.handling = handling
         self.request = request
@@ -77,6 +86,8 @@ class Operation(Generic[Q, A]):
         self.is_stream = handling not in (Handling.READ, Handling.WRITE)
         """Whether there are any number of responses."""
         self.collected = collected
+        self.is_change = is_change or handling in (Handling.WRITE, Handling.CONVERSE)
+        """Whether it is recorded in the audit log, and denied to viewers."""
 
     def __set_name__(self, owner: type[ControlInterface], name: str) -> None:
         self.name = name
@@ -118,6 +129,11 @@ def _follow(request: type[Q], response: type[R]) -> Stream[Q, R]:
 def _collect(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
     """`what` names the collected data in the error for a lost leader."""
     return Operation(Handling.COLLECT, request, response, collected=what)
+
+
+def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
+    """Like `_collect`, where nodes change something or give their data away."""
+    return Operation(Handling.COLLECT, request, response, collected=what, is_change=True)
 
 
 def _converse(request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
@@ -181,17 +197,17 @@ class ControlInterface:
     list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
     claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
     release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)
-    export_volume = _collect(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
+    export_volume = _command(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
     import_volume = _converse(pb.ImportVolumeRequest, pb.VolumeAnswer)
-    remove_volume = _collect(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
-    move_volume = _collect(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
+    remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
+    move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
 
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)
     service_logs = _collect(pb.ServiceLogsRequest, pb.ServiceLogsResponse, what="logs")
     service_stats = _collect(pb.ServiceStatsRequest, pb.ServiceStatsResponse, what="stats")
     disk_usage = _collect(pb.DiskUsageRequest, pb.NodeDiskUsage, what="nodes' disk usage")
-    prune = _collect(pb.PruneRequest, pb.NodePruned, what="nodes' answers")
+    prune = _command(pb.PruneRequest, pb.NodePruned, what="nodes' answers")
 
     create_access_token = _write(pb.CreateAccessTokenRequest, pb.CreateAccessTokenResponse)
     list_access_tokens = _read(pb.ListAccessTokensRequest, pb.ListAccessTokensResponse)

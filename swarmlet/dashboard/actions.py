@@ -165,6 +165,12 @@ async def _update(requested: ActionRequest) -> Warnings:
     return [*warnings, *await _changed(requested, edit)]
 
 
+async def _roll_back(requested: ActionRequest) -> Warnings:
+    if "to" in requested.body:
+        return await _changed(requested, rollback="revision", revision=number_in(requested.body, "to"))
+    return await _changed(requested, rollback="previous")
+
+
 async def _restart(requested: ActionRequest) -> Warnings:
     def edit(spec: pb.ServiceSpec) -> None:
         spec.task_template.force_update += 1
@@ -241,7 +247,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
     "service scale": _scale,
     "service update": _update,
     "service restart": _restart,
-    "service rollback": partial(_changed, rollback="previous"),
+    "service rollback": _roll_back,
     "service rebalance": partial(_changed, rebalance=True),
     "service rm": _removing("service"),
     "node update": _update_node,

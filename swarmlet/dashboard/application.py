@@ -46,6 +46,7 @@ def make_application(
             web.get("/api/tab", websocket.serve),
             web.get("/api/shell", shell.serve),
             web.get("/api/inspect/{kind}/{id}", details.inspect),
+            web.get("/api/history/{id}", details.history),
             web.get("/api/logs", details.download_logs),
             web.get("/api/diagnose", details.diagnose),
             web.get("/api/routes", details.routes),

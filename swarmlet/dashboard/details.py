@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from contextlib import aclosing
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
@@ -13,11 +15,13 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated
 from swarmlet.api.routes.spec import route_name
 from swarmlet.ca.certificate_state import state_of
+from swarmlet.control.difference import Difference
 from swarmlet.control.frontend import followed_logs, send_request
 from swarmlet.control.interface import CallOptions
+from swarmlet.control.revision_changes import changes_between, history_of
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of
@@ -78,6 +82,49 @@ def _hide(value: Any) -> None:
                 value[key] = ""
             else:
                 _hide(item)
+
+
+async def history(request: web.Request) -> web.Response:
+    """A service's revisions, each with what it changed, and with what going back to it would change."""
+    access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
+    try:
+        listed = await control.list_revisions(pb.ListRevisionsRequest(reference=request.match_info["id"]))
+    except (NotFound, FailedPrecondition) as error:
+        # The service has just been removed, or the swarm has older managers.
+        return web.json_response({"error": error.message})
+    lines = partial(_difference_lines, shows_variables=access.role == pb.ACCESS_ROLE_OPERATOR)
+
+    def as_json() -> str:
+        rows = [
+            {
+                "number": entry.revision.number,
+                "at": entry.revision.created_at.seconds,
+                "author": entry.author,
+                "summary": entry.summary,
+                "obstacle": entry.revision.obstacle,
+                "changes": lines(entry.changes),
+                "undo": lines(changes_between(listed.revisions[-1], entry.revision)),
+            }
+            for entry in history_of(listed)
+        ]
+        return json.dumps({"revisions": rows})
+
+    is_large = listed.ByteSize() > _SMALL_BYTES_MAX
+    return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
+
+
+def _difference_lines(changes: Iterable[Difference], *, shows_variables: bool) -> list[tuple[str, str]]:
+    """Each with its sign, "-" or "+"."""
+    lines = []
+    for change in changes:
+        name = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
+        is_hidden = ".Env[" in change.path and not shows_variables
+        if change.is_hidden:
+            lines.append(("+", f"{name}: changed"))
+        for sign, value in (("-", change.old), ("+", change.new)):
+            if value is not None:
+                lines.append((sign, f"{name}: {_HIDDEN if is_hidden else change.text_of(value)}"))
+    return lines
 
 
 async def download_logs(request: web.Request) -> web.StreamResponse:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from aiohttp import web
@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Unauthenticated
 from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.resources.access import PermittedControl, require_operator
+from swarmlet.control.resources.access import PermittedControl, author_of, require_operator
 from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.auth import REFUSED, Authenticator
 from swarmlet.dashboard.cookies import credential_of
@@ -60,7 +60,9 @@ async def pass_of(request: web.Request) -> str:
 
 async def control_of(request: web.Request, options: CallOptions = CallOptions()) -> ControlInterface:
     """Control, limited to the user's permissions. Raises Unauthenticated."""
-    return PermittedControl(request.app[PARTS].node.control(options), await access_of(request))
+    access = await access_of(request)
+    control = request.app[PARTS].node.control(replace(options, author=author_of(access)))
+    return PermittedControl(control, access)
 
 
 async def body_of(request: web.Request, access: pb.AccessToken | None = None) -> dict[str, Any]:

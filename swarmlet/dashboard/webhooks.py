@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, ResourceExhausted
 from swarmlet.control.interface import CallOptions
 from swarmlet.dashboard.request_context import PARTS
-from swarmlet.store.authors import acting_as
+from swarmlet.store.authors import HOOK
 
 BODY_BYTES_MAX: Final = 64 << 10
 """A longer body is not looked at."""
@@ -33,8 +33,8 @@ async def call(request: web.Request) -> web.Response:
     if await _is_other_event(request):
         return web.json_response({"message": "no tag was pushed"})
     try:
-        with acting_as(pb.Author(kind="hook", name=known.webhooks[0].id)):
-            await node.control().call_webhook(pb.CallWebhookRequest(digest=digest))
+        author = pb.Author(kind=HOOK, name=known.webhooks[0].id)
+        await node.control(CallOptions(author=author)).call_webhook(pb.CallWebhookRequest(digest=digest))
     except ResourceExhausted as error:
         return web.json_response({"error": error.message}, status=429, headers={"Retry-After": "60"})
     return web.json_response({"message": "the image will be checked"}, status=202)

@@ -172,7 +172,7 @@ class _Tab:
                 yield batch
 
     async def _events(self, requested: Row) -> Messages:
-        request = pb.EventsRequest()
+        request = pb.EventsRequest(recorded_max=number_in(requested, "most") if "most" in requested else 0)
         request.since.FromSeconds(number_in(requested, "since", most=2**40))
         options = CallOptions(may_be_stale=True)
         async with aclosing(self._control(options).events(request)) as responses:
@@ -263,5 +263,6 @@ def _event_row(event: pb.Event) -> Row:
         "id": event.actor_id,
         "at": seconds(event.time),
         "index": event.index,
+        "author": event.attributes["author"] if event.HasField("author") else "",
         "facts": dict(event.attributes),
     }

@@ -23,6 +23,7 @@ from swarmlet.engineapi import (
     tasks,
     volumes,
 )
+from swarmlet.engineapi.clients import client, identify
 from swarmlet.engineapi.engine import ENGINES, close_engines
 from swarmlet.engineapi.node import NODE, Node, node_of
 from swarmlet.engineapi.params import BODY_BYTES_MAX
@@ -91,6 +92,9 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
         if request.method in ("GET", "HEAD") or request.match_info.handler is send_to_engine:
             # An engine goes on, or stops, as it does with a client of its own.
             return await handler(request)
+        if request.match_info.handler in containers.STREAMS:
+            client.set(await identify(request.transport))
+            return await handler(request)
         return await _to_the_end(handler, request)
     except EngineRefused as error:
         return refusal(error.status, error.message)
@@ -112,7 +116,10 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
 async def _to_the_end(handler: Handler, request: web.Request) -> web.StreamResponse:
     """A change is made also when the client does not wait for the answer, as Docker makes it."""
 
+    author = identify(request.transport)
+
     async def response() -> web.StreamResponse:
+        client.set(await author)
         return await handler(request)
 
     return await request.app[_AT_WORK].see_through(response())

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import json
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
+import structlog
 from aiohttp import web
 
-from swarmlet.api import networks
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.control.interface import ControlInterface
 from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.local_networks import (
@@ -25,7 +26,7 @@ from swarmlet.engineapi.local_networks import (
     with_the_swarms_ids,
 )
 from swarmlet.engineapi.networks import local_network_to_join
-from swarmlet.engineapi.node import control_of
+from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import json_response
@@ -36,6 +37,9 @@ from swarmlet.runtime.docker.config import TASK_ID_LABEL
 _OF_EVERY_ENGINE: Final = {"", "default", *networks.PREDEFINED}
 _EACH_NETWORK_SINCE: Final = (1, 44)
 """A container is created on several networks, with an address of its own on each."""
+RECORD_TIMEOUT_SECONDS: Final = 3.0
+
+log = structlog.get_logger(__name__)
 
 
 async def list_containers(request: web.Request) -> web.StreamResponse:
@@ -138,7 +142,45 @@ async def _create_then_connect(
     return json_response(made, 201)
 
 
+async def create_exec(request: web.Request) -> web.StreamResponse:
+    engine = engine_of(request, "containers")
+    body = await request.read()
+    with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
+        # Like the engine, which takes keys in any case, and a text in place of a list.
+        command = {key.lower(): value for key, value in dict(json.loads(body)).items()}["cmd"]
+        await _record(request, engine, str(command if isinstance(command, str) else command[0]))
+    return await pass_on(request, engine, body)
+
+
+async def attach(request: web.Request) -> web.StreamResponse:
+    engine = engine_of(request, "containers")
+    await _record(request, engine, "")
+    return await pass_on(request, engine)
+
+
+async def _record(request: web.Request, engine: Engine, program: str) -> None:
+    """Adds a command in a task to the audit log. It runs even without that: the engine needs no leader."""
+    if not node_of(request).info().control_available:
+        return
+    path = f"/containers/{quote(request.match_info['id'], safe='')}/json"
+    try:
+        found = await engine.send_request(path, version_of(request))
+        if task_id := (found["Config"].get("Labels") or {}).get(TASK_ID_LABEL):
+            record = pb.RecordExecRequest(task_id=task_id, program=program)
+            await control_of(request, RECORD_TIMEOUT_SECONDS).record_exec(record)
+    except EngineRefused:
+        # It refuses the command too.
+        return
+    except SwarmletError as error:
+        log.warning("a command in a task was not recorded", path=request.path, reason=error.message)
+
+
+STREAMS = (attach,)
+"""They end with their client, unlike changes."""
+
 ROUTES = (
+    ("POST", "/containers/{id}/exec", create_exec),
+    ("POST", "/containers/{id}/attach", attach),
     ("GET", "/containers/json", list_containers),
     ("GET", "/containers/{id}/json", inspect),
     ("POST", "/containers/create", create),

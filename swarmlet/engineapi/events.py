@@ -15,7 +15,7 @@ from aiohttp import web
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
-from swarmlet.control.event_mapping import FILTERS
+from swarmlet.control.event_mapping import AUTHOR, FILTERS
 from swarmlet.engineapi.engine import Engine, engine_or_none
 from swarmlet.engineapi.local_networks import for_the_engine, local_network_ids
 from swarmlet.engineapi.node import control_of, node_of
@@ -73,7 +73,8 @@ async def _both(
 
     sources = []
     engine = engine_or_none(request)
-    if engine is not None:
+    # The engine's events have no author.
+    if engine is not None and all(each.key != AUTHOR for each in filters):
         sources.append(_of_engine(request, engine, filters, since, until))
     if node_of(request).info().control_available:
         sources.append(_of_swarm(request, filters, since, until))

@@ -9,7 +9,8 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.control import frontend
-from swarmlet.control.interface import ControlInterface
+from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.engineapi.clients import client
 
 
 class Node(frontend.Node, Protocol):
@@ -33,5 +34,5 @@ def node_of(request: web.Request) -> Node:
     return request.app[NODE]
 
 
-def control_of(request: web.Request) -> ControlInterface:
-    return node_of(request).control()
+def control_of(request: web.Request, timeout_seconds: float = float("inf")) -> ControlInterface:
+    return node_of(request).control(CallOptions(timeout_seconds=timeout_seconds, author=client.get()))

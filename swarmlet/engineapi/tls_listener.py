@@ -11,17 +11,19 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.engineapi.clients import certificate_name
 from swarmlet.util.task_set import cancel
 
 HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
 SILENT_SECONDS: Final = 15
 """Without data for this long the kernel asks whether the client is still there."""
 CHUNK_BYTES: Final = 64 * 1024
+NAME_LENGTH_MAX: Final = 256
 FILES: Final = ("ca.pem", "cert.pem", "key.pem")
 """As in the directories of certificates that Docker's clients have."""
 
@@ -88,6 +90,7 @@ class TlsListener:
             line = _TlsConnection(self._context, reader, writer)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
                 await line.shake_hands()
+            certificate_name.set(line.peer_name())
             await _splice(line, *await self._connect())
         except (OSError, TimeoutError) as error:
             # ssl's errors are OSErrors too.
@@ -141,6 +144,14 @@ class _TlsConnection:
                 # An alert says why not.
                 self._writer.write(self._to_send.read())
         await self._writer.drain()
+
+    def peer_name(self) -> str:
+        """The common name in the client's certificate; else its first other name, or its serial number."""
+        certificate: dict[str, Any] = self._tls.getpeercert() or {}
+        subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
+        others = (name for _, name in certificate.get("subjectAltName", ()) if isinstance(name, str))
+        name = subject.get("commonName") or next(others, "") or certificate.get("serialNumber", "")
+        return str(name)[:NAME_LENGTH_MAX]
 
     async def read(self) -> bytes:
         """Nothing once the client has no more to say."""

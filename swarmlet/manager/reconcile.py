@@ -22,6 +22,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound, SwarmletError
+from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
@@ -156,7 +157,7 @@ class ReconcileLoop:
 
     async def run(self) -> None:
         """Runs until cancelled. Refused changes, and exceptions in planners, are logged and retried."""
-        with self._store.listening(self):
+        with self._store.listening(self), acting_as(controller(self.name)):
             await self._plan_forever()
 
     def offer(self, changes: Iterable[Change]) -> None:

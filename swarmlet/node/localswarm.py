@@ -22,7 +22,9 @@ from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.grpc import ControlSource, add_control_to_server, reporting_errors
 from swarmlet.node.exit_reason import reason_of
 from swarmlet.node.sockets.local import open_socket
-from swarmlet.transport.ttrpc.server import Server
+from swarmlet.store.authors import USER
+from swarmlet.transport.peer_user import user_name
+from swarmlet.transport.ttrpc.server import CallContext, Server
 
 if TYPE_CHECKING:
     _Context = grpc.aio.ServicerContext[Any, Any]
@@ -57,16 +59,24 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
             async for response in responses:
                 yield response
 
+    async def open_dashboard(request: pb.OpenDashboardRequest, context: Any) -> pb.OpenDashboardResponse:
+        request.name = (await _socket_user(context)).name
+        return await _respond(node, node.open_dashboard, request, context)
+
     answers: dict[str, Callable[[Any], Awaitable[object]]] = {
         "Init": node.init,
         "Join": node.join,
         "Leave": node.leave,
         "Unlock": node.unlock,
-        "OpenDashboard": node.open_dashboard,
         "Restore": node.restore,
     }
     unary = {rpc: functools.partial(_respond, node, response) for rpc, response in answers.items()}
-    return cast(control_pb2_grpc.LocalSwarmServicer, SimpleNamespace(Info=info, Backup=backup, **unary))
+    servicer = SimpleNamespace(Info=info, Backup=backup, OpenDashboard=open_dashboard, **unary)
+    return cast(control_pb2_grpc.LocalSwarmServicer, servicer)
+
+
+async def _socket_user(context: CallContext) -> pb.Author:
+    return pb.Author(kind=USER, name=await user_name(context.peer_uid))
 
 
 async def _respond(
@@ -98,7 +108,7 @@ async def serve_socket(
     # The servicers use only those parts of gRPC's server and contexts that ours have too.
     as_grpc = cast(grpc.aio.Server, server)
     control_pb2_grpc.add_LocalSwarmServicer_to_server(_servicer(node), as_grpc)
-    add_control_to_server(control, as_grpc)
+    add_control_to_server(control, as_grpc, _socket_user)
     if commands is not None:
         control_pb2_grpc.add_CommandsServicer_to_server(commands, as_grpc)
     await server.serve(listener)

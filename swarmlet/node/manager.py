@@ -32,7 +32,8 @@ from swarmlet.ca.rotation import trusted_roots_pem
 from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.control.control import Control
 from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
-from swarmlet.control.grpc import add_control_to_server, call, reporting_errors
+from swarmlet.control.grpc import add_control_to_server, call, forwarded_author, reporting_errors
+from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.controllers import all_controllers
@@ -60,6 +61,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.registry.tags import check_tag
+from swarmlet.store.authors import NODE
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.transport.addresses import join_address, split_address
@@ -247,7 +249,7 @@ class Manager:
             ),
             server,
         )
-        add_control_to_server(lambda _: self._control, server)
+        add_control_to_server(self._control_for, server, self._author_of)
         ca_pb2_grpc.add_CertificatesServicer_to_server(_CertificatesServicer(self._certificates), server)
         try:
             server.add_secure_port(join_address(host, port), server_credentials(self._identity))
@@ -279,6 +281,15 @@ class Manager:
                     f"port {alternate} and restart the daemon."
                 )
                 log.warning("the alternate port is taken", what_to_do=self.warnings[-1])
+
+    def _control_for(self, options: CallOptions) -> ControlInterface:
+        return self._control if options.author is None else self._control.by(options.author)
+
+    async def _author_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> pb.Author:
+        """Whom another manager forwards a call for; else that manager itself."""
+        return await forwarded_author(context) or pb.Author(
+            kind=NODE, name=self.store.view.hostname(peer_of(context).node_id)
+        )
 
     def _admit_peer(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller = self._admit_manager(transport)

@@ -91,3 +91,11 @@ def followed_tag(spec: pb.ServiceSpec) -> str:
     if not spec.follow_image_ns:
         return ""
     return with_tag(spec.task_template.container_spec.image.partition("@")[0])
+
+
+def have_same_registry(image: str, other: str) -> bool:
+    """Whether both images are in the same registry; false for invalid names."""
+    try:
+        return ImageReference.parse(image).host == ImageReference.parse(other).host
+    except ValueError:
+        return False

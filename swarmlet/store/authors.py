@@ -4,7 +4,8 @@
         await control.update_service(request)
 
 It holds for the running task, and for tasks that it starts. `control.audit` sets it for the calls of
-clients, and `manager.reconcile` for each controller.
+clients, and `manager.reconcile` for each controller. Calls that may be forwarded to the leader name their
+author in their `CallOptions` instead.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ TOKEN: Final = "token"
 LINK: Final = "link"
 """A login link of the dashboard, named after the user who asked for it."""
 CLIENTS: Final = frozenset({USER, CERTIFICATE, TOKEN, LINK})
+HOOK: Final = "hook"
+"""A caller of a service's webhook, named by the hook's id."""
 NODE: Final = "node"
 """A daemon that calls control on nobody's behalf."""
 CONTROLLER: Final = "controller"

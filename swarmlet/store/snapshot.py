@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
+from itertools import chain
 
 from google.protobuf.message import DecodeError
 
@@ -20,14 +21,22 @@ FREED_AT_ONCE = 500
 RECORD_BYTES_MAX = 64 << 20
 _OBJECT_TAG = pb.StoreSnapshot.OBJECTS_FIELD_NUMBER << 3 | 2
 _OPERATION_TAG = pb.StoreSnapshot.OPERATIONS_FIELD_NUMBER << 3 | 2
+_RECORD_TAG = pb.StoreSnapshot.RECORDS_FIELD_NUMBER << 3 | 2
+_REVISION_TAG = pb.StoreSnapshot.REVISIONS_FIELD_NUMBER << 3 | 2
+_TAGS = (_OBJECT_TAG, _OPERATION_TAG, _RECORD_TAG, _REVISION_TAG)
 _VARINT_BYTES_MAX = 10
 
 
-def encoded_state(objects: Iterable[StoredObject], operations: Iterable[tuple[str, int]]) -> Iterator[bytes]:
+def encoded_state(
+    objects: Iterable[StoredObject],
+    operations: Iterable[tuple[str, int]],
+    history: Iterable[pb.StoreSnapshot] = (),
+) -> Iterator[bytes]:
     """In parts of about PART_BYTES, which only a single large object exceeds."""
     records: list[bytes] = []
     size = 0
-    for record in _records(objects, operations):
+    entries = (entry.SerializeToString(deterministic=True) for entry in history)
+    for record in chain(_records(objects, operations), entries):
         records.append(record)
         size += len(record)
         if size >= PART_BYTES:
@@ -90,6 +99,10 @@ class Restoring:
             elif tag == _OPERATION_TAG:
                 operation = pb.AppliedOperation.FromString(record)
                 self._operations[operation.operation_id] = operation.index
+            elif tag == _RECORD_TAG:
+                self._tables.history.add_record(pb.AuditRecord.FromString(record))
+            elif tag == _REVISION_TAG:
+                self._tables.history.add_revision(pb.ServiceRevision.FromString(record))
             else:
                 raise ValueError(f"not a snapshot of the store of this version: field {tag >> 3}")
         except DecodeError as error:
@@ -101,7 +114,7 @@ def _next_record(data: bytes, position: int) -> tuple[int, int, int] | None:
     if position + 2 > len(data):
         return None
     tag = data[position]
-    if tag not in (_OBJECT_TAG, _OPERATION_TAG):
+    if tag not in _TAGS:
         raise ValueError(f"not a snapshot of the store of this version: byte {tag}")
     length = shift = 0
     for start in range(position + 1, min(len(data), position + 1 + _VARINT_BYTES_MAX)):

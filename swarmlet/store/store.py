@@ -21,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
+from swarmlet.store.authors import acting_as
 from swarmlet.store.snapshot import Restoring, encoded_state
 from swarmlet.store.tables import REFERENCES, Tables, unwrap
 from swarmlet.store.time_slicer import TimeSlicer
@@ -61,6 +62,8 @@ class Store:
         self._proposer: Proposer | None = None
         self._now = now
         self._rng = rng
+        self.annotate: Callable[[Transaction, pb.Transaction], None] = lambda _transaction, _entry: None
+        """Adds to a transaction's log entry what the history keeps of it. Set by `control`."""
         self.applied_index = 0
         self.pacer = TimeSlicer()
         """For long computations on this state."""
@@ -123,12 +126,16 @@ class Store:
                     f"too large: {transaction.size_bytes} bytes, at most {transaction.bytes_max} are allowed"
                 )
             try:
-                await self._commit(transaction.changes, operation_id)
+                await self._commit(transaction, operation_id)
             except Conflict as error:
                 conflict = error
             else:
                 return
         raise Conflict(f"gave up after {RETRIES_MAX} attempts: {conflict}")
+
+    async def record(self, *, operation_id: str = "") -> None:
+        """Commits nothing but what `annotate` adds: for a call that changes no object. Raises as `update`."""
+        await self._commit(self._begin(), operation_id)
 
     async def batch(self, units: Iterable[Unit]) -> int:
         """Commits many independent units in as few transactions as the limits allow.
@@ -155,37 +162,42 @@ class Store:
             # A smaller group after each conflict: it collides with fewer changes of others.
             units_max = max(1, CHANGES_MAX >> attempt) if attempt else len(units)
             group = islice(units, start, start + units_max)
-            changes, taken = await self.pacer.run(partial(self._fill_transaction, group))
-            if not changes:
+            transaction, taken = await self.pacer.run(partial(self._fill_transaction, group))
+            if not (changes := transaction.changes):
                 return 0, taken
             try:
-                await self._commit(changes, "")
+                await self._commit(transaction, "")
             except (Conflict, AlreadyExists):
                 continue
             return len(changes), taken
         raise Conflict(f"gave up after {RETRIES_MAX} attempts: update out of sequence")
 
-    def _fill_transaction(self, units: Iterator[Unit]) -> tuple[list[pb.StoreChange], int]:
-        """The changes of as many units as fit, and how many units these are."""
+    def _fill_transaction(self, units: Iterator[Unit]) -> tuple[Transaction, int]:
+        """A transaction with as many units as fit, and how many units these are."""
         transaction = self._begin()
         taken = 0
         for unit in units:
             if not transaction.try_unit(unit):
                 break
             taken += 1
-        return transaction.changes, taken
+        return transaction, taken
 
     def _begin(self) -> Transaction:
         return Transaction(self.view, lambda: new_id(self._rng))
 
-    async def _commit(self, changes: list[pb.StoreChange], operation_id: str) -> None:
+    async def _commit(self, transaction: Transaction, operation_id: str) -> None:
         if self._proposer is None:
             raise RuntimeError("the store has no proposer")
-        transaction = pb.Transaction(operation_id=operation_id or new_id(self._rng), changes=changes)
+        entry = pb.Transaction(operation_id=operation_id or new_id(self._rng), changes=transaction.changes)
+        self.annotate(transaction, entry)
+        if not entry.changes and not entry.records:
+            return
         now = self._now()
-        transaction.time.seconds = int(now.timestamp())
-        transaction.time.nanos = now.microsecond * 1000
-        outcome = await self._proposer.propose(transaction.SerializeToString())
+        entry.time.seconds = int(now.timestamp())
+        entry.time.nanos = now.microsecond * 1000
+        # Work that applying the entry sets off is not the author's.
+        with acting_as(None):
+            outcome = await self._proposer.propose(entry.SerializeToString())
         if isinstance(outcome, SwarmletError):
             self.conflicts += isinstance(outcome, Conflict)
             raise outcome
@@ -215,6 +227,7 @@ class Store:
             if change.object.HasField("cluster"):
                 require_level(change.object.cluster.feature_level, self._feature_level)
         applied = [self._apply_change(index, transaction, change) for change in transaction.changes]
+        self.view.history.apply(index, transaction)
         self._remember(transaction.operation_id, index)
         for listener in self._listeners:
             try:
@@ -325,7 +338,9 @@ class Store:
 
         The same log gives the same bytes on every manager.
         """
-        return encoded_state(self.view.all_objects(), list(self._operations.items()))
+        return encoded_state(
+            self.view.all_objects(), list(self._operations.items()), self.view.history.snapshot()
+        )
 
     def begin_restore(self, index: int) -> Restoring:
         """Implements `consensus.StateMachine`; at the end watchers are told to start over."""

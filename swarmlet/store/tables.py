@@ -17,6 +17,7 @@ from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import is_moving, volume_names
 from swarmlet.registry.reference import followed_tag
+from swarmlet.store.history import History
 
 StoredObject = (
     pb.Cluster
@@ -296,6 +297,7 @@ class Tables:
         tables: list[Table[Any]] = list(vars(self).values())
         self._by_type: dict[type[StoredObject], Table[Any]] = {table.content: table for table in tables}
         self._by_kind = {table.kind: table for table in self.all_tables()}
+        self.history = History()
 
     def table_of(self, kind: type[T]) -> Table[T]:
         return self._by_type[kind]
@@ -317,6 +319,7 @@ class Tables:
         """Swaps the contents with those of `other`, in one short step."""
         for table, source in zip(self.all_tables(), other.all_tables(), strict=True):
             table.exchange(source)
+        self.history, other.history = other.history, self.history
 
     def cluster(self) -> pb.Cluster | None:
         """The one cluster object; None before the first manager has written it."""

@@ -14,6 +14,7 @@ from typing import cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound
+from swarmlet.store.authors import current_author
 from swarmlet.store.tables import KINDS, SlotKey, StoredObject, T, Tables, kind_of, slot_key, unwrap
 
 CHANGES_MAX = 24
@@ -38,6 +39,7 @@ class Transaction:
         self.new_id = ids
         self._changes: dict[_Key, pb.StoreChange] = {}
         self._sizes: dict[_Key, int] = {}
+        self._authors: dict[_Key, pb.Author] = {}
         self.size_bytes = 0
         self.bytes_max = TRANSACTION_BYTES_MAX
         self._new_in_slot: Counter[SlotKey] = Counter()
@@ -112,6 +114,10 @@ class Transaction:
     def changes(self) -> list[pb.StoreChange]:
         return list(self._changes.values())
 
+    def author_of(self, value: StoredObject) -> pb.Author:
+        """Who made this transaction's last change of the object; see `authors`."""
+        return self._authors[type(value), value.id]
+
     def try_unit(self, unit: Unit) -> bool:
         """Runs a unit of a batch; False, with nothing changed, when it no longer fits this transaction."""
         self._undo.clear()
@@ -151,6 +157,7 @@ class Transaction:
         change = pb.StoreChange(kind=kind, expected_version=expected_version)
         getattr(change.object, kind_of(value)).CopyFrom(value)
         self._set((type(value), value.id), change)
+        self._authors[type(value), value.id] = current_author()
 
     def _set(self, key: _Key, change: pb.StoreChange | None) -> None:
         before = self._changes.get(key)

@@ -28,6 +28,11 @@ def violations(tables: Tables, last_index: int) -> Iterator[str]:
         yield f"{len(tables.clusters)} cluster objects instead of one"
     for table in tables.all_tables():
         yield from _table_violations(table, last_index)
+    for service_id in tables.history.service_ids():
+        if tables.services.get(service_id) is None:
+            yield f"there are revisions of service {service_id}, which was removed"
+    if tables.history.last_index > last_index:
+        yield f"the audit log ends at index {tables.history.last_index}, but the state is at {last_index}"
     fresh = Tables()
     for table in tables.all_tables():
         for value in table:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import json
 import os
 import re
@@ -258,6 +259,37 @@ async def test_a_broken_image_is_found_and_rolled_back_in_four_clicks(
 
         await page.click("Overview", within="nav")
         await page.sees("All is well")
+
+
+async def test_the_history_of_a_service_names_authors_and_leads_back_to_a_revision(
+    browser: Browser, lab: Commands
+) -> None:
+    lab.create("blog", "blog:1", "sleep", "3600")
+    for change in (("--no-resolve-image", "--image", "blog:2"), ("--env-add", "KEY=hunter2")):
+        lab.swarmlet("service", "update", "--detach", *change, "blog")
+    user = getpass.getuser()
+
+    async with visiting(browser, lab, "--role", "viewer") as page:
+        await page.click("Services", within="nav")
+        await page.click("blog")
+        await page.click("Details of revision 3")
+        await page.sees("+ Env[KEY]: (shown to operators)")
+        assert "Go back" not in await page.run("document.body.innerText")
+
+    async with visiting(browser, lab) as page:
+        await page.click("Services", within="nav")
+        await page.click("blog")
+        await page.sees("image blog:1 -> blog:2")
+        await page.sees(f"user:{user}")
+        await page.click("Go back to revision 1")
+        await page.sees('- Env[KEY]: "hunter2"')
+        await page.sees("swarmlet service rollback --to 1 blog")
+        await page.click("Roll back", within="dialog")
+        await page.sees("rollback to 1: image blog:2 -> blog:1, env KEY")
+
+        await page.click("Events", within="nav")
+        await page.sees(f"by link:{user}")
+    lab.swarmlet("service", "rm", "blog")
 
 
 async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_shown_with_the_way_out(

@@ -30,6 +30,7 @@ SHARED = {
     "swarmlet.control.forwarding",
     # Definitions of objects and their changes.
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
+    *("swarmlet.store.authors", "swarmlet.store.history"),
 }
 
 

@@ -55,6 +55,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "service hook create": "web",
     "service hook ls": "web",
     "service hook rm": "0b6f2kq8x1zd",
+    "service history": "--revision 3 web",
     "service inspect": "--pretty web",
     "service logs": "--follow --tail 20 web",
     "service ls": "--format '{{.Name}}: {{.Replicas}}'",

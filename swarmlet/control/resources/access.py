@@ -13,8 +13,9 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from swarmlet.control.base import ControlBase
-from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q
+from swarmlet.control.interface import A, ControlInterface, Operation, Q
 from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.store.authors import LINK, TOKEN
 from swarmlet.store.store import Transaction
 
 TOKENS_MAX: Final = 1_000
@@ -112,6 +113,11 @@ class PermittedControl(ControlInterface):
         return operation.of(self._control)
 
 
+def author_of(access: pb.AccessToken) -> pb.Author:
+    """Only tokens are stored, and have a time of creation; a link has the name of the user who made it."""
+    return pb.Author(kind=TOKEN if access.HasField("created_at") else LINK, name=access.name)
+
+
 def require_operator(access: pb.AccessToken) -> None:
     """For changes whose first step is not a call of control. Raises PermissionDenied."""
     if access.role != pb.ACCESS_ROLE_OPERATOR:
@@ -128,5 +134,4 @@ def _missing(operation: Operation[Q, A], access: pb.AccessToken) -> str:
         return "the command line on a manager"
     if operation.name == "exec":
         return "" if access.shell else "the right to a shell"
-    is_change = operation.handling is Handling.WRITE or operation.name == "prune"
-    return "an operator" if is_change and access.role != pb.ACCESS_ROLE_OPERATOR else ""
+    return "an operator" if operation.is_change and access.role != pb.ACCESS_ROLE_OPERATOR else ""

@@ -17,6 +17,7 @@ from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import resolve_networks
+from swarmlet.control.resources.revisions import spec_of_revision
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
@@ -32,6 +33,7 @@ from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
 
 ROLLBACK_PREVIOUS = "previous"
+ROLLBACK_REVISION = "revision"
 _CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
 _PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
@@ -96,9 +98,9 @@ class Services(ControlBase):
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
-        if request.rollback not in ("", "none", ROLLBACK_PREVIOUS):
+        if request.rollback not in ("", "none", ROLLBACK_PREVIOUS, ROLLBACK_REVISION):
             raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
-        is_rollback = request.rollback == ROLLBACK_PREVIOUS
+        is_rollback = request.rollback in (ROLLBACK_PREVIOUS, ROLLBACK_REVISION)
         requested_for = pb.Service(id=request.service_id)
 
         def update(transaction: Transaction) -> None:
@@ -113,6 +115,9 @@ class Services(ControlBase):
                 changed = with_spec(current, restarted_router(current.spec, requested))
             elif request.rebalance:
                 changed = self._to_rebalance(current)
+            elif request.rollback == ROLLBACK_REVISION:
+                spec = spec_of_revision(view, current, request.revision)
+                changed = current if spec == current.spec else self._rolled_back(view, current, spec)
             elif is_rollback:
                 changed = self._rolled_back(view, current)
             else:
@@ -165,10 +170,13 @@ class Services(ControlBase):
         changed.rebalance_asked.FromDatetime(self.now())
         return changed
 
-    def _rolled_back(self, view: Tables, current: pb.Service) -> pb.Service:
-        if not current.HasField("previous_spec"):
+    def _rolled_back(
+        self, view: Tables, current: pb.Service, spec: pb.ServiceSpec | None = None
+    ) -> pb.Service:
+        """Back to `spec`, or else to the previous one."""
+        if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
-        previous = deepcopy(current.previous_spec)
+        previous = spec or deepcopy(current.previous_spec)
         # A network may have been removed since.
         resolve_networks(view, previous)
         changed = with_spec(current, previous)

@@ -137,6 +137,14 @@ export async function rollBack(service) {
   });
 }
 
+export const rollBackTo = (service, { number, undo }) =>
+  simple("rollback", "service", service, `Roll back ${service.name} to revision ${number}`, "It gets the settings of that revision, and keeps its number of replicas.", {
+    verb: "Roll back",
+    difference: undo,
+    body: { to: number },
+    flags: ["--to", String(number)],
+  });
+
 export const removeService = (service) =>
   simple("rm", "service", service, `Remove ${service.name}`, "Its tasks are stopped. This cannot be undone.", {
     danger: true,

@@ -4,10 +4,11 @@ import { html, useEffect, useState } from "./vendor/preact.js";
 import { stream } from "./state.js";
 import { clock, href, image, matches, Page, Filter, State, useQuery } from "./parts.js";
 
-const KEPT = 2_000;
+/** More than the swarm's audit log has. */
+const KEPT = 10_000;
 const DAY = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const NOUNS = { node: "nodes", service: "services", network: "networks", secret: "files", config: "files" };
-const DONE = { create: "created", remove: "removed", update: "changed" };
+const DONE = { create: "created", remove: "removed", update: "changed", export: "exported", import: "imported", move: "move begun", prune: "pruned" };
 
 const VOLUME = { claim: "pinned to", release: "released from", abandon: "left behind on" };
 
@@ -22,6 +23,8 @@ const ROLLOUT = {
 
 /** Whether a person would call it news: tasks come and go by themselves all the time. */
 const isNews = ({ type, action, facts }) => type !== "container" || (action === "die" && facts.error);
+
+const ROUTINE = new Set(["swarm", "replicated", "global"].map((name) => `controller:${name}`));
 
 const MANAGER = { reachable: "reachable as a manager", unreachable: "unreachable as a manager" };
 
@@ -46,11 +49,13 @@ export function said({ type, action, facts }) {
     if (action !== "die") return [name, `task ${action}`, "off"];
     return facts.error ? [name, `task failed, ${facts.error.replace(/^task: /, "")}`, "bad"] : [name, "task ended", "off"];
   }
-  if (type === "volume") return [facts.name, `${VOLUME[action]} ${facts.node}`, action === "abandon" ? "bad" : "ok"];
+  if (action === "exec" || action === "attach") return [facts.name, `${action === "exec" ? `${facts.program ?? "a command"} run in` : "attached to"} ${facts.task}`, "ok"];
+  if (type === "volume" && VOLUME[action]) return [facts.name, `${VOLUME[action]} ${facts.node}`, action === "abandon" ? "bad" : "ok"];
   const changes = Object.keys(facts)
     .filter((key) => key.endsWith(".new"))
     .map((key) => change(key.slice(0, -4), facts[key.replace(/new$/, "old")], facts[key]))
     .filter(Boolean);
+  if (facts.changed && !changes.length) changes.push(`changed ${facts.changed.replaceAll(" ", ", ")}`);
   const isBad = /(down|paused)$|^unreachable/m.test(changes.join("\n"));
   const detail = action === "update" && changes.length ? changes.join(", ") : (DONE[action] ?? action);
   return [facts.name, detail, isBad ? "warn" : action === "remove" ? "off" : "ok"];
@@ -62,7 +67,7 @@ function grouped(events, most) {
   for (const event of events) {
     const [name, text, is] = said(event);
     const last = found.at(-1);
-    if (last?.name === name && last.text === text) last.times++;
+    if (last?.name === name && last.text === text && last.event.author === event.author) last.times++;
     else if (found.length === most) break;
     else found.push({ event, name, text, is, times: 1 });
   }
@@ -70,10 +75,12 @@ function grouped(events, most) {
 }
 
 function Event({ of: { event: of, name, text, is, times } }) {
-  const noun = of.type === "container" ? "service" : of.type;
-  const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? `/volumes?filter=${encodeURIComponent(name)}` : href(NOUNS[noun] ?? "services", noun === "node" ? of.id : name);
+  const noun = of.type === "container" ? "service" : of.type.replaceAll("_", " ");
+  const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? `/volumes?filter=${encodeURIComponent(name)}` : NOUNS[noun] && href(NOUNS[noun], noun === "node" ? of.id : name);
+  // The swarm's routine work needs no name.
+  const by = !ROUTINE.has(of.author) && of.author;
   return html`<li><time>${clock(of.at)}</time><${State} is=${is}><span class="sr">${is === "bad" ? "Failure: " : ""}</span><//>
-    <span><span class="quiet">${noun}</span> <a href=${at}>${name}</a>: ${text}${times > 1 && html` <span class="quiet">${times} times</span>`}</span></li>`;
+    <span><span class="quiet">${noun}</span> ${at ? html`<a href=${at}>${name}</a>` : name}: ${text}${times > 1 && html` <span class="quiet">${times} times</span>`}${by && html` <span class="quiet">by ${by}</span>`}</span></li>`;
 }
 
 export function Events({ most = 300, filter = "", everything = false }) {
@@ -82,7 +89,7 @@ export function Events({ most = 300, filter = "", everything = false }) {
   useEffect(() => {
     const known = new Map();
     return stream(
-      () => ({ do: "events", since: 0 }),
+      () => ({ do: "events", since: 0, most: most > 10 ? 0 : 20 * most }),
       (message) => {
         for (const event of message.events ?? []) known.set(`${event.index}${event.id}${event.action}`, event);
         for (const key of known.keys()) if (known.size > KEPT) known.delete(key);
@@ -93,7 +100,7 @@ export function Events({ most = 300, filter = "", everything = false }) {
   }, []);
   const wanted = (events ?? []).filter((each) => (everything || isNews(each)) && matches(filter, each.type, ...Object.values(each.facts)));
   const found = grouped(wanted, most);
-  if (!found.length) return html`<p class="empty">${events && filter ? "No event matches." : "Nothing has changed since this manager was started."}</p>`;
+  if (!found.length) return html`<p class="empty">${events && filter ? "No event matches." : "Nothing has changed yet."}</p>`;
   let day = "";
   return html`${notes.map((note) => html`<p class="note">${note}</p>`)}
     <ol class="events">${found.map((each) => {
@@ -107,7 +114,7 @@ export function Events({ most = 300, filter = "", everything = false }) {
 export function EventList() {
   const [filter, setFilter] = useQuery("filter");
   const [kind, setKind] = useQuery("show");
-  return html`<${Page} title="Events" about="What this manager has seen happen, newest first." />
+  return html`<${Page} title="Events" about="What happened, and who did it, newest first." />
     <div class="tools"><${Filter} what="events" value=${filter} onInput=${setFilter} />
       <label class="check"><input type="checkbox" checked=${kind === "all"}
         onChange=${(event) => setKind(event.target.checked ? "all" : "")} /> Also tasks that start and end</label></div>

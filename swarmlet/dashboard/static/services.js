@@ -8,6 +8,7 @@ import { Lines } from "./logs.js";
 
 const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
 const ServiceVolumes = volumes("ServiceVolumes");
+const History = lazy("./history.js")("History");
 
 const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
 const FAILED = new Set(["failed", "rejected", "orphaned"]);
@@ -209,6 +210,7 @@ export function Service({ name }) {
     <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>
       <${Lines} of=${row.id} tail=${50} small /></section>
+    <${History} service=${row} />
     <details onToggle=${(event) => showSpec(event.target.open)}>
       <summary>Everything, as <code>swarmlet service inspect</code> shows it</summary>
       <pre tabindex="0">${spec ? JSON.stringify(spec, null, 2) : "One moment…"}</pre></details>`;

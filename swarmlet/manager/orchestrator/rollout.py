@@ -36,6 +36,7 @@ from swarmlet.manager.orchestrator.tasks import (
     was_assigned,
 )
 from swarmlet.manager.reconcile import Edit, Plan, edit
+from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import note_rollback
 from swarmlet.store.routes import route_conflict
 from swarmlet.store.store import Transaction
@@ -293,7 +294,7 @@ def _roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     missing = _missing(tx.view, service.previous_spec)
     obstacle = f"{missing} was removed" if missing else spec_refusal(tx.view.cluster(), service.previous_spec)
     obstacle = obstacle or route_conflict(tx.view, service.previous_spec)
-    with tx.edit(service) as changed:
+    with acting_as(controller("auto-rollback")), tx.edit(service) as changed:
         if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED
             changed.update_status.message = f"{message}. It cannot be rolled back: {obstacle}"

@@ -213,9 +213,10 @@ def _check_state(
 
 
 def _counts(store: Store) -> str:
-    return ", ".join(
-        f"{len(table)} {table.kind}{'s' * (len(table) != 1)}" for table in store.view.all_tables()
-    )
+    counts = {table.kind: len(table) for table in store.view.all_tables()}
+    history = store.view.history
+    counts |= {"revision": history.revision_count, "audit record": history.record_count}
+    return ", ".join(f"{count} {kind}{'s' * (count != 1)}" for kind, count in counts.items())
 
 
 def _check_members(replayed: Replayed, membership: Membership, manager: Identity | None) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import BrokenFrame
 from swarmlet.transport.local_socket import bind_private
+from swarmlet.transport.peer_user import peer_uid
 from swarmlet.transport.ttrpc import frames
 from swarmlet.transport.ttrpc.frames import Frame, Metadata
 
@@ -48,9 +49,10 @@ class Aborted(Exception):
 class CallContext:
     """What a method knows of its call; the part of gRPC's ServicerContext that is used here."""
 
-    def __init__(self, metadata: Metadata, deadline: float | None) -> None:
+    def __init__(self, metadata: Metadata, deadline: float | None, peer_uid: int | None = None) -> None:
         self._metadata = metadata
         self._deadline = deadline
+        self.peer_uid = peer_uid
         self.trailers: Sequence[tuple[str, str]] = ()
 
     def invocation_metadata(self) -> Metadata:
@@ -120,6 +122,7 @@ class _Connection(Connection):
         self._may_write = asyncio.Event()
         self._may_write.set()
         self._probing: asyncio.TimerHandle | None = None
+        self._peer_uid: int | None = None
         self.calls: dict[int, asyncio.Task[None]] = {}
 
     def close(self) -> None:
@@ -131,6 +134,7 @@ class _Connection(Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self._peer_uid = peer_uid(transport)
         self._connections.add(self)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -200,7 +204,7 @@ class _Connection(Connection):
 
     async def _serve(self, stream_id: int, request: pb.CallRequest, upload: _Upload | None) -> None:
         deadline = self._loop.time() + request.timeout_nano / 1e9 if request.timeout_nano else None
-        context = CallContext([(pair.key, pair.value) for pair in request.metadata], deadline)
+        context = CallContext([(pair.key, pair.value) for pair in request.metadata], deadline, self._peer_uid)
         limit = asyncio.timeout_at(deadline)
         response = pb.CallResponse()
         try:

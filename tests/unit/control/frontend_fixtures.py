@@ -21,7 +21,7 @@ class Memory:
     def __getattr__(self, name: str) -> Callable[..., object]:
         local = "".join("_" + c.lower() if c.isupper() else c for c in name).removeprefix("_")
 
-        def method(request: object, *, timeout: float | None = None) -> object:
+        def method(request: object, *, timeout: float | None = None, metadata: object = ()) -> object:
             return getattr(self._control, local)(request)
 
         return method

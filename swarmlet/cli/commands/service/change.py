@@ -17,7 +17,7 @@ from swarmlet.cli.commands.service.flags import (
     update_flags,
 )
 from swarmlet.cli.errors import CliError, fail_with, for_each
-from swarmlet.cli.framework.command import Command, usage_line
+from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import detach_flag, quiet_flag
 from swarmlet.cli.options import GlobalOptions
@@ -164,12 +164,25 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
 @detach_flag
 @quiet_flag
+@click.option(
+    "--to",
+    type=Flag("uint", parse_uint),
+    help='Go back to this revision of "service history"; the replicas stay',
+)
 @wait_timeout_flag
 @click.pass_obj
 def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Revert changes to a service's configuration"""
     client = options.connect()
-    _report(client, args[0], client.update(pb.Service, args[0], rollback="previous"), given)
+    if given["to"] is None:
+        response = client.update(pb.Service, args[0], rollback="previous")
+    else:
+        # It says why a swarm has no history; an older leader would only call the option unknown.
+        listed = client.read(client.control.ListRevisions, pb.ListRevisionsRequest(reference=args[0]))
+        if listed.revisions[-1].number == given["to"]:
+            warn([f"revision {given['to']} is the current one, so nothing changes"])
+        response = client.update(pb.Service, args[0], rollback="revision", revision=given["to"])
+    _report(client, args[0], response, given)
 
 
 @click.command("restart", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)

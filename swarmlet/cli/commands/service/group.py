@@ -39,6 +39,9 @@ _ELSEWHERE = {
         "hook",
         "Manage URLs that make a service check its image at once",
     ),
+    "history": Lazy(
+        "swarmlet.cli.commands.service.history", "history", "Show the last revisions of a service"
+    ),
     "logs": Lazy("swarmlet.cli.commands.service.logs", "service_logs", "Fetch the logs of a service or task"),
     "rebalance": Lazy(
         "swarmlet.cli.commands.service.change",

@@ -37,6 +37,8 @@ def events(
     """Get real time events from the swarm
 
     Of services, nodes, secrets, configs and networks, and of the containers of tasks on every node.
+    Changes and commands in tasks have their author, and are kept across restarts: see them with
+    --since, and choose with --filter author=NAME.
     """
     request = pb.EventsRequest(filters=filters_of(filters))
     for name, text in (("since", since), ("until", until)):

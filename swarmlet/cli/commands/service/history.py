@@ -1,0 +1,106 @@
+"""`swarmlet service history`: the last revisions of a service."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import Command, Flag
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import echo, write_rows
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.values import ellipsis, familiar_image, human_duration, parse_uint
+
+if TYPE_CHECKING:
+    from swarmlet.control.revision_changes import HistoryEntry
+
+_HEADERS = {
+    "Revision": "REVISION",
+    "Current": "CURRENT",
+    "CreatedSince": "CREATED",
+    "CreatedAt": "CREATED AT",
+    "Author": "AUTHOR",
+    "Image": "IMAGE",
+    "Changes": "CHANGES",
+    "Obstacle": "OBSTACLE",
+}
+_COLUMNS = ("revision", "CreatedSince", "Author", "Changes")
+_CHANGES_WIDTH = 80
+_UNKNOWN = "unknown"
+
+
+@click.command("history", cls=Command, usage="[OPTIONS] SERVICE", completes=names("services"))
+@click.option("--format", "template", metavar="string", help="'table', 'json' or a Go template")
+@click.option("--no-trunc", is_flag=True, help="Do not truncate output")
+@click.option("--revision", type=Flag("uint", parse_uint), help="Show this revision in detail")
+@click.pass_obj
+def history(
+    options: GlobalOptions, args: tuple[str, ...], template: str | None, no_trunc: bool, revision: int | None
+) -> None:
+    """Show the last revisions of a service
+
+    Who changed what, and when. Scaling makes no revision. "swarmlet service rollback --to"
+    goes back to one.
+    """
+    from swarmlet.control.revision_changes import history_of
+
+    client = options.connect()
+    entries = list(
+        history_of(client.read(client.control.ListRevisions, pb.ListRevisionsRequest(reference=args[0])))
+    )
+    first, last = entries[0].revision.number, entries[-1].revision.number
+    if revision is not None:
+        entries = [entry for entry in entries if entry.revision.number == revision]
+        if not entries:
+            known = f"{first} to {last}" if first < last else f"only {last}"
+            raise CliError(f"service {args[0]} has no revision {revision}: its history has {known}")
+        if not template:
+            echo("\n".join(map(one_line, _details(entries[0], last))))
+            return
+    rows = [_row(entry, last) for entry in entries]
+    for row in rows if template in (None, "", "table") else ():
+        row["revision"] = f"{row['Revision']}{' *' if row['Current'] else ''}"
+        row["Changes"] = row["Changes"] if no_trunc else ellipsis(row["Changes"], _CHANGES_WIDTH)
+    write_rows(rows, {**_HEADERS, "revision": "REVISION"}, _COLUMNS, template=template)
+
+
+def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
+    revision = entry.revision
+    at = revision.created_at.ToDatetime(UTC) if revision.HasField("created_at") else None
+    return {
+        "Revision": revision.number,
+        "Current": revision.number == last,
+        "CreatedSince": f"{human_duration((datetime.now(UTC) - at).total_seconds())} ago" if at else _UNKNOWN,
+        "CreatedAt": f"{at.astimezone():%Y-%m-%d %H:%M:%S %z %Z}" if at else _UNKNOWN,
+        "Author": entry.author or _UNKNOWN,
+        "Image": familiar_image(revision.spec.task_template.container_spec.image),
+        "Changes": entry.summary,
+        "Obstacle": revision.obstacle,
+    }
+
+
+def _details(entry: HistoryEntry, last: int) -> list[str]:
+    from swarmlet.control.difference import differences
+    from swarmlet.control.revision_changes import readable_spec
+
+    revision, row = entry.revision, _row(entry, last)
+    lines = [
+        f"Revision:  {revision.number}{' (current)' if row['Current'] else ''}",
+        f"Created:   {row['CreatedAt']}",
+        f"Author:    {row['Author']}{f' on {revision.author.node}' if revision.author.node else ''}",
+        f"Changes:   {entry.summary}",
+        *(f"  {change}" for change in entry.changes),
+    ]
+    if revision.obstacle:
+        lines.append(f"Rollback:  not possible: {revision.obstacle}")
+    settings = differences(None, readable_spec(revision))
+    return [
+        *lines,
+        "Settings:",
+        *(f"  {each.path}: {each.text_of(each.new)}" for each in settings if not each.is_hidden),
+    ]

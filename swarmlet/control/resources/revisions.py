@@ -1,0 +1,139 @@
+"""The revisions of a service: which changes make one, and what going back to one means."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, NotFound
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.control.base import ControlBase
+from swarmlet.control.references import find_named
+from swarmlet.control.revision_changes import is_same_revision, scale_like
+from swarmlet.registry.reference import have_same_registry
+from swarmlet.store.history import REVISIONS_SHOWN
+from swarmlet.store.tables import Tables
+
+_ROLLED_BACK: Final = (
+    pb.UPDATE_STATE_ROLLBACK_STARTED,
+    pb.UPDATE_STATE_ROLLBACK_PAUSED,
+    pb.UPDATE_STATE_ROLLBACK_COMPLETED,
+)
+
+
+class Revisions(ControlBase):
+    async def list_revisions(self, request: pb.ListRevisionsRequest) -> pb.ListRevisionsResponse:
+        view = self.store.view
+        service = find_named(view.services, request.reference)
+        require_feature("a service's history", DEPLOYMENTS_LEVEL, view.feature_level)
+        revisions = revisions_of(view, service)
+        for revision in revisions:
+            revision.obstacle = _obstacle(view, revision)
+            revision.spec.task_template.container_spec.ClearField("pull_auth")
+        base = revisions[0] if len(revisions) > REVISIONS_SHOWN else None
+        return pb.ListRevisionsResponse(revisions=revisions[-REVISIONS_SHOWN:], base=base)
+
+
+def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
+    """Oldest first. A service from before the history began has its previous and its present spec."""
+    return view.history.revisions_of(service.id) or _initial_revisions(view, service)
+
+
+def new_revisions(
+    view: Tables, service: pb.Service, author: pb.Author, request: object
+) -> list[pb.ServiceRevision]:
+    """What writing `service` adds to its history; `request` is that of the call that writes it, if any."""
+    old = view.services.get(service.id)
+    # Stored at the first chance: even scaling overwrites the previous spec.
+    added = [] if old is None or view.history.has_revisions(old.id) else _initial_revisions(view, old)
+    if old is not None and is_same_revision(old.spec, service.spec):
+        return added
+    earlier = added or view.history.revisions_of(service.id)
+    revision = pb.ServiceRevision(
+        service_id=service.id,
+        number=earlier[-1].number + 1 if earlier else 1,
+        author=author,
+        network_names=_network_names(view, service.spec),
+    )
+    update = request if isinstance(request, pb.UpdateServiceRequest) else pb.UpdateServiceRequest()
+    status = service.update_status
+    revision.is_rollback = update.rollback not in ("", "none") or (
+        status.state == pb.UPDATE_STATE_ROLLBACK_STARTED and old is not None and status != old.update_status
+    )
+    if revision.is_rollback:
+        same = [each.number for each in earlier if is_same_revision(each.spec, service.spec)]
+        revision.restores = update.revision if update.revision in same else max(same, default=0)
+    return [*added, revision]
+
+
+def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.ServiceSpec:
+    """The spec that takes the service back to a revision. Raises NotFound or FailedPrecondition."""
+    require_feature("going back to a revision", DEPLOYMENTS_LEVEL, view.feature_level)
+    revisions = revisions_of(view, service)[-REVISIONS_SHOWN:]
+    revision = next((each for each in revisions if each.number == number), None)
+    name, first, last = service.spec.name, revisions[0].number, revisions[-1].number
+    if revision is None:
+        known = f"{first} to {last}" if first < last else f"only {last}"
+        raise NotFound(f"service {name} has no revision {number}: its history has {known}")
+    if obstacle := _obstacle(view, revision):
+        raise FailedPrecondition(
+            f"service {name} cannot go back to revision {number}: {obstacle}. "
+            f'"swarmlet service history --revision {number} {name}" shows its settings, '
+            'for "swarmlet service update"'
+        )
+    spec = revision.spec
+    scale_like(spec.mode, service.spec.mode)
+    container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
+    if present.pull_auth and have_same_registry(container.image, present.image):
+        # The revision's own may have expired.
+        container.pull_auth = present.pull_auth
+    return spec
+
+
+def _obstacle(view: Tables, revision: pb.ServiceRevision) -> str:
+    """What the revision refers to that is gone; empty if nothing is."""
+    container = revision.spec.task_template.container_spec
+    gone = [
+        f"{table.kind} {name} " + ("was removed" if table.by_name(name) is None else "has other data now")
+        for table, references in (
+            (view.secrets, {each.secret_id: each.secret_name for each in container.secrets}),
+            (view.configs, {each.config_id: each.config_name for each in container.configs}),
+        )
+        for object_id, name in references.items()
+        if table.get(object_id) is None
+    ]
+    gone += (
+        f"network {revision.network_names.get(network_id, network_id)} was removed"
+        for network_id in _network_ids(revision.spec)
+        if view.networks.get(network_id) is None
+    )
+    return ", ".join(gone)
+
+
+def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
+    """What the service itself knows of its past: no authors, and not every time."""
+    has_previous = service.HasField("previous_spec") and not is_same_revision(
+        service.previous_spec, service.spec
+    )
+    revisions = [
+        pb.ServiceRevision(
+            service_id=service.id, number=number, spec=spec, network_names=_network_names(view, spec)
+        )
+        for number, spec in enumerate([service.previous_spec] * has_previous + [service.spec], start=1)
+    ]
+    status, newest = service.update_status, revisions[-1]
+    newest.is_rollback = status.state in _ROLLED_BACK
+    newest.created_at.CopyFrom(status.started_at if status.HasField("started_at") else service.updated_at)
+    if service.spec_version.index <= 1 + service.HasField("previous_spec"):
+        # No spec was lost.
+        revisions[0].created_at.CopyFrom(service.created_at)
+    return revisions
+
+
+def _network_ids(spec: pb.ServiceSpec) -> list[str]:
+    return [attachment.target for attachment in (*spec.task_template.networks, *spec.networks)]
+
+
+def _network_names(view: Tables, spec: pb.ServiceSpec) -> dict[str, str]:
+    networks = filter(None, map(view.networks.get, _network_ids(spec)))
+    return {network.id: network.spec.name for network in networks}

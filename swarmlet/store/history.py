@@ -1,0 +1,126 @@
+"""The replicated history: the audit log, and the last revisions of each service.
+
+The leader puts new entries into the transaction that they describe (`control.audit`), so they cost no write
+of their own. Unlike objects they have no versions: transactions never conflict over them, and every manager
+drops the same old ones. They are kept encoded, which takes a fraction of a message's memory.
+
+The limits are rules of `Store.apply`: other ones need a new feature level.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterator
+from copy import deepcopy
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from swarmlet.api import pb
+
+CLIENT_RECORDS_MAX: Final = 5_000
+OWN_RECORDS_MAX: Final = 2_000
+"""Of the swarm's own changes."""
+REVISIONS_SHOWN: Final = 10
+REVISIONS_KEPT: Final = REVISIONS_SHOWN + 1
+"""One more, to tell what the oldest has changed."""
+
+
+class Record(NamedTuple):
+    """An encoded `AuditRecord`, with what readers select it by."""
+
+    raft_index: int
+    time_ns: int
+    data: bytes
+
+    def event(self) -> pb.Event:
+        return pb.AuditRecord.FromString(self.data).event
+
+
+class History:
+    def __init__(self) -> None:
+        self._by_clients: deque[Record] = deque(maxlen=CLIENT_RECORDS_MAX)
+        self._own: deque[Record] = deque(maxlen=OWN_RECORDS_MAX)
+        self._revisions: dict[str, tuple[bytes, ...]] = {}
+        self.last_index = 0
+        """Of the newest record."""
+        self.dropped_index = 0
+        """Of the newest record that this manager has dropped since it started or restored a snapshot."""
+
+    # ---- reading
+
+    def records_after(self, index: int) -> list[Record]:
+        """Oldest first."""
+        newer = (
+            takewhile(lambda record: record.raft_index > index, reversed(log))
+            for log in (self._by_clients, self._own)
+        )
+        return list(heapq.merge(*newer, key=lambda record: record.raft_index, reverse=True))[::-1]
+
+    def revisions_of(self, service_id: str) -> list[pb.ServiceRevision]:
+        """Oldest first; the caller's own copies."""
+        return [pb.ServiceRevision.FromString(data) for data in self._revisions.get(service_id, ())]
+
+    def has_revisions(self, service_id: str) -> bool:
+        return service_id in self._revisions
+
+    def service_ids(self) -> list[str]:
+        return list(self._revisions)
+
+    @property
+    def record_count(self) -> int:
+        return len(self._by_clients) + len(self._own)
+
+    @property
+    def revision_count(self) -> int:
+        return sum(map(len, self._revisions.values()))
+
+    # ---- the state machine
+
+    def apply(self, index: int, transaction: pb.Transaction) -> None:
+        """Adds the entries of a transaction that was accepted, and forgets the services that it removes."""
+        for record in transaction.records:
+            record.event.index = index
+            record.event.time.CopyFrom(transaction.time)
+            self.add_record(record)
+        if not transaction.revisions and not self._revisions:
+            return
+        written: dict[str, pb.Service] = {}
+        for change in transaction.changes:
+            if change.object.HasField("service"):
+                service = change.object.service
+                written[service.id] = service
+                if change.kind == pb.CHANGE_KIND_DELETE:
+                    self._revisions.pop(service.id, None)
+        for revision in map(deepcopy, transaction.revisions):
+            if not revision.HasField("spec"):
+                revision.spec.CopyFrom(written[revision.service_id].spec)
+                revision.created_at.CopyFrom(transaction.time)
+            self.add_revision(revision)
+
+    def add_record(self, record: pb.AuditRecord) -> None:
+        log, event = self._by_clients if record.is_by_client else self._own, record.event
+        if len(log) == log.maxlen:
+            self.dropped_index = max(self.dropped_index, log[0].raft_index)
+        log.append(Record(event.index, event.time.ToNanoseconds(), _encoded(record)))
+        self.last_index = max(self.last_index, event.index)
+
+    def add_revision(self, revision: pb.ServiceRevision) -> None:
+        earlier = self._revisions.get(revision.service_id, ())
+        self._revisions[revision.service_id] = (*earlier, _encoded(revision))[-REVISIONS_KEPT:]
+
+    def snapshot(self) -> Iterator[pb.StoreSnapshot]:
+        """A consistent copy, cheap to take, in parts of one entry. It may be iterated in a thread."""
+        return _parts([*self._by_clients, *self._own], list(self._revisions.values()))
+
+
+def _parts(records: list[Record], revisions: list[tuple[bytes, ...]]) -> Iterator[pb.StoreSnapshot]:
+    for record in records:
+        yield pb.StoreSnapshot(records=[pb.AuditRecord.FromString(record.data)])
+    for of_service in revisions:
+        for data in of_service:
+            yield pb.StoreSnapshot(revisions=[pb.ServiceRevision.FromString(data)])
+
+
+def _encoded(entry: pb.AuditRecord | pb.ServiceRevision) -> bytes:
+    return entry.SerializeToString(deterministic=True)

@@ -1,0 +1,36 @@
+"""The user at the other end of a Unix socket, as the kernel reports it: a client cannot choose it."""
+
+from __future__ import annotations
+
+import asyncio
+import pwd
+import socket
+import struct
+
+_CREDENTIALS = struct.Struct("iII")
+"""`struct ucred`: process, user and group."""
+
+
+def peer_uid(transport: asyncio.BaseTransport | None) -> int | None:
+    """None if the connection has ended, or is not of a Unix socket."""
+    connection = None if transport is None else transport.get_extra_info("socket")
+    if connection is None or connection.family != socket.AF_UNIX:
+        return None
+    try:
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    except OSError:
+        return None
+    return int(_CREDENTIALS.unpack(credentials)[1])
+
+
+async def user_name(uid: int | None) -> str:
+    """The number, for a user without a name on this host."""
+    if uid is None:
+        return "unknown"
+    if uid == 0:
+        return "root"
+    try:
+        # A directory service may be slow.
+        return (await asyncio.to_thread(pwd.getpwuid, uid)).pw_name
+    except KeyError:
+        return str(uid)

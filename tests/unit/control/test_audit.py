@@ -1,0 +1,304 @@
+"""Who did what: which changes are recorded, with whom, and what a record never holds."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import aclosing
+from datetime import timedelta
+
+import grpc.aio
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
+from swarmlet.api.v1.control_pb2_grpc import ControlStub
+from swarmlet.control.audit import AuthoredControl
+from swarmlet.control.events import EVENTS_PER_PAGE
+from swarmlet.control.grpc import add_control_to_server, forwarded_author
+from swarmlet.control.interface import OPERATIONS, CallOptions, Handling
+from swarmlet.control.resources.access import PermittedControl
+from swarmlet.store import history as history_module
+from swarmlet.store.authors import acting_as, controller
+from swarmlet.store.store import Store
+from swarmlet.store.verify import violations
+from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task
+from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
+from tests.unit.control.frontend_fixtures import MEMBERS, a_front
+from tests.unit.control.test_events import history
+
+ANN = pb.Author(kind="user", name="ann", node="manager1")
+
+
+def a_desk(*objects, level=3, **options) -> Desk:
+    return make_desk(a_cluster(feature_level=level), *objects, **options)
+
+
+def as_ann(desk):
+    return AuthoredControl(desk.control, ANN)
+
+
+async def recorded(desk, **fields):
+    return [event for event in await history(desk, **fields) if event.HasField("author")]
+
+
+def brief(event):
+    return event.type, event.action, event.attributes["name"], event.attributes["author"]
+
+
+async def create_secret(control, name):
+    await control.create_secret(pb.CreateSecretRequest(spec=pb.SecretSpec(name=name, data=b"hunter2")))
+
+
+def with_a_running_task():
+    node, service = a_node("worker1"), a_service("web")
+    task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
+    desk = a_desk(node, service, task)
+    desk.agents.answers[node.id] = [pb.AgentAnswer(exec=pb.ExecOutput(exit_code=0))]
+    return desk, task
+
+
+async def run(control, reference, *command):
+    async def requests():
+        yield pb.ExecRequest(reference=reference, spec=pb.ExecSpec(command=command, env=["KEY=hunter2"]))
+
+    return [output async for output in control.exec(requests())]
+
+
+async def test_a_change_is_recorded_once_with_its_author_in_its_own_transaction():
+    desk = a_desk()
+    request = pb.CreateServiceRequest(spec=a_spec("web"), operation_id="once")
+
+    response = await as_ann(desk).create_service(request)
+    await as_ann(desk).create_service(request)
+
+    (event,) = [event for event in await history(desk) if event.type == "service"]
+    assert dict(event.attributes) == {
+        "name": "web",
+        "author": "user:ann",
+        "author.node": "manager1",
+        "operation": "CreateService",
+        "revision": "1",
+    }
+    assert (event.index, desk.store.transactions) == (response.index, 1)
+
+
+async def test_a_refused_change_is_not_recorded():
+    desk = a_desk()
+
+    with pytest.raises(NotFound):
+        await as_ann(desk).remove_service(pb.RemoveServiceRequest(service_id="web"))
+
+    assert await recorded(desk) == []
+
+
+async def test_changes_that_docker_has_no_event_for_are_named_after_their_operation():
+    desk = a_desk()
+    control = as_ann(desk)
+
+    await control.create_access_token(
+        pb.CreateAccessTokenRequest(token=pb.AccessToken(name="bob", digest=b"d" * 32))
+    )
+    await control.remove_access_token(pb.RemoveAccessTokenRequest(name="bob"))
+    cluster = desk.store.view.cluster()
+    spec = pb.ClusterSpec(name="default", orchestration={"task_history_retention_limit": 9})
+    await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=spec))
+
+    events = await recorded(desk)
+    assert list(map(brief, events)) == [
+        ("access_token", "create", "bob", "user:ann"),
+        ("access_token", "remove", "bob", "user:ann"),
+        ("cluster", "update", "default", "user:ann"),
+    ]
+    assert events[-1].attributes["changed"] == "Orchestration"
+
+
+async def test_a_command_is_recorded_before_it_runs_and_without_its_arguments():
+    desk, task = with_a_running_task()
+    counts = []
+    call = desk.agents.call
+
+    def counting(*args, **options):
+        counts.append(desk.store.view.history.record_count)
+        return call(*args, **options)
+
+    desk.agents.call = counting
+
+    await run(as_ann(desk), "web", "mysql", "-phunter2")
+    await run(as_ann(desk), "web", "KEY=hunter2 mysql")
+    await run(as_ann(desk), "web")
+    with pytest.raises(NotFound):
+        await run(as_ann(desk), "other", "sh")
+
+    events = await recorded(desk)
+    assert [(e.action, e.attributes.get("program")) for e in events] == [
+        ("exec", "mysql"),
+        ("exec", None),
+        ("attach", None),
+    ]
+    assert (events[0].attributes["task"], events[0].attributes["node"]) == (task.name, "worker1")
+    assert counts == [1, 2, 3]
+    assert b"hunter2" not in b"".join(desk.store.snapshot())
+
+
+async def test_a_command_that_cannot_be_recorded_does_not_run():
+    desk, _ = with_a_running_task()
+
+    class Deposed:
+        async def propose(self, data):
+            raise NotLeader
+
+    desk.store.attach(Deposed())
+
+    with pytest.raises(Exception, match="leader"):
+        await run(as_ann(desk), "web", "sh")
+
+    assert desk.agents.asked == []
+
+
+async def test_a_call_to_all_nodes_is_recorded_once_and_a_read_not_at_all():
+    nodes = [a_node("one"), a_node("two")]
+    desk = a_desk(*nodes)
+    desk.agents.answers = {node.id: [pb.AgentAnswer()] for node in nodes}
+
+    assert len([each async for each in as_ann(desk).disk_usage(pb.DiskUsageRequest())]) == 2
+    assert len([each async for each in as_ann(desk).prune(pb.PruneRequest())]) == 2
+
+    assert list(map(brief, await recorded(desk))) == [("cluster", "prune", "default", "user:ann")]
+
+
+async def test_the_data_of_a_secret_is_in_no_record():
+    desk = a_desk(secret := a_secret("key"))
+    version = desk.store.view.secrets.get(secret.id).version.index
+
+    await create_secret(as_ann(desk), "other")
+    await as_ann(desk).update_secret(
+        pb.UpdateSecretRequest(secret_id="key", version=version, spec=pb.SecretSpec(data=b"hunter2"))
+    )
+
+    events = await recorded(desk)
+    assert {event.attributes["operation"] for event in events} == {"CreateSecret", "UpdateSecret"}
+    assert all(b"hunter2" not in event.SerializeToString() for event in events)
+
+
+async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
+    desk, task = with_a_running_task()
+
+    def change(transaction):
+        with transaction.edit(transaction.get(pb.Task, task.id)) as failed:
+            failed.status.state = pb.TASK_STATE_FAILED
+        with (
+            acting_as(controller("autoscaler")),
+            transaction.edit(transaction.get(pb.Service, task.service_id)) as service,
+        ):
+            service.spec.mode.replicated.replicas = 4
+
+    await desk.store.batch([change])
+
+    assert list(map(brief, await recorded(desk))) == [("service", "update", "web", "controller:autoscaler")]
+    assert [event.action for event in await history(desk)][-2:] == ["update", "die"]
+
+
+async def test_events_are_chosen_by_author_but_never_by_a_label_of_that_name():
+    service = a_service("web")
+    service.spec.task_template.container_spec.labels["author"] = "user:ann"
+    desk = a_desk(service, a_task(service, state=pb.TASK_STATE_FAILED))
+    await create_secret(as_ann(desk), "hers")
+    await create_secret(AuthoredControl(desk.control, pb.Author(kind="token", name="bob")), "his")
+
+    for text, names in {"ann": ["hers"], "user:ann": ["hers"], "token": ["his"], "an": [], "": []}.items():
+        events = await history(desk, filters=[pb.Filter(key="author", values=[text])])
+        assert [event.attributes["name"] for event in events] == names
+
+
+async def test_the_log_is_bounded_and_controllers_cannot_push_out_clients(monkeypatch):
+    monkeypatch.setattr(history_module, "CLIENT_RECORDS_MAX", 3)
+    monkeypatch.setattr(history_module, "OWN_RECORDS_MAX", 2)
+    desk = a_desk()
+
+    for number in range(5):
+        await create_secret(as_ann(desk), f"client{number}")
+    for number in range(5):
+        await create_secret(desk.control, f"own{number}")
+
+    names = [event.attributes["name"] for event in await recorded(desk)]
+    assert names == ["client2", "client3", "client4", "own3", "own4"]
+
+
+async def test_the_log_is_in_snapshots_and_is_read_in_pages():
+    desk, other = a_desk(), make_desk()
+    for number in range(EVENTS_PER_PAGE + 1):
+        await create_secret(as_ann(desk) if number % 2 else desk.control, f"key{number}")
+    await as_ann(desk).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
+    state = b"".join(desk.store.snapshot())
+
+    other.store.restore(desk.store.applied_index, state)
+
+    assert await history(other) == await recorded(desk)
+    assert [e.attributes["name"] for e in await history(other, recorded_max=2)][-1] == "web"
+    assert len(await history(other, recorded_max=2)) == 2
+    assert b"".join(other.store.snapshot()) == state
+    assert list(violations(other.store.view, other.store.applied_index)) == []
+
+
+async def test_a_reader_is_woken_by_a_record_without_a_change():
+    desk, _ = with_a_running_task()
+    request = pb.EventsRequest(after_index=desk.store.applied_index)
+    request.until.FromDatetime(NOW + timedelta(hours=1))
+
+    async with aclosing(desk.control.events(request)) as responses:
+        waiting = asyncio.ensure_future(anext(responses))
+        await asyncio.sleep(0)
+        await run(as_ann(desk), "web", "sh")
+
+        assert [event.action for event in (await asyncio.wait_for(waiting, 30)).events] == ["exec"]
+
+
+async def test_nothing_is_recorded_while_older_managers_could_not_keep_it():
+    desk = a_desk(level=2)
+
+    await as_ann(desk).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
+
+    assert [(event.action, dict(event.attributes)) for event in await history(desk)] == [
+        ("create", {"name": "web"})
+    ]
+    older = Store(now=lambda: NOW, rng=random.Random(), feature_level=2)
+    older.restore(desk.store.applied_index, b"".join(desk.store.snapshot()))
+    assert (older.view.history.record_count, older.view.history.revision_count) == (0, 0)
+
+
+async def test_a_forwarded_write_and_command_keep_their_author():
+    node, service = a_node("worker1"), a_service("web")
+    task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
+    leader = a_desk(node, service, task, consensus=FakeConsensus("two", MEMBERS))
+    leader.agents.answers[node.id] = [pb.AgentAnswer()]
+    front = a_front(a_node("manager1", id="one"))
+    server = grpc.aio.server()
+    add_control_to_server(lambda o: AuthoredControl(leader.control, o.author), server, forwarded_author)
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+
+    async with grpc.aio.insecure_channel(address) as channel:
+        front.others["two"] = ControlStub(channel)
+        control = front.door.with_options(CallOptions(author=pb.Author(kind="token", name="zoë")))
+        await create_secret(control, "key")
+        await run(control, "web", "sh")
+        await create_secret(front.door, "other")
+    await server.stop(None)
+
+    assert [(e.action, e.author.kind, e.author.name, e.author.node) for e in await recorded(leader)] == [
+        ("create", "token", "zoë", "manager1"),
+        ("exec", "token", "zoë", "manager1"),
+        ("create", "node", "manager1", ""),
+    ]
+
+
+def test_what_is_recorded_is_denied_to_viewers():
+    viewer = PermittedControl(a_desk().control, pb.AccessToken(name="bob"))
+    changes = [operation for operation in OPERATIONS if operation.is_change]
+
+    assert {"prune", "remove_volume", "move_volume", "exec"} < {operation.name for operation in changes}
+    assert all(o.is_change for o in OPERATIONS if o.handling in (Handling.WRITE, Handling.CONVERSE))
+    for operation in changes:
+        with pytest.raises(PermissionDenied):
+            operation.of(viewer)
