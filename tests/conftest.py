@@ -30,6 +30,9 @@ ON_DEMAND = ("deploy", "ipvs", "slow", "vm")
 # What a shell runs in the background ignores it, and would have all programs do so that tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# For daemons outside of labs too: a route must never lead to a public authority, or to a lookup of its name.
+os.environ["SWARMLET_ACME_DIRECTORY"] = "none"
+
 # With `rich` installed, drawing one logged traceback blocks the event loop of a test for most of a second.
 structlog.configure(
     processors=[

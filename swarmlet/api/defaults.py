@@ -8,6 +8,10 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 
+ACME_DIRECTORIES = {
+    "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
+    "letsencrypt-staging": "https://acme-staging-v02.api.letsencrypt.org/directory",
+}
 CLUSTER_NAME = "default"
 """The only name that a swarm can have, as in Docker."""
 RESTART_DELAY_NS = 5 * 10**9

@@ -32,7 +32,7 @@ def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateSt
     """None stands for a name that the leader has not seen yet."""
     if certificate is None:
         return CertificateState("pending", "", "")
-    error = certificate.unreachable or _failure(certificate)
+    error = error_of(certificate)
     if not certificate.HasField("issued"):
         has_failed = certificate.HasField("failure") and not certificate.unreachable
         return CertificateState("failed" if has_failed else "pending", "", error)
@@ -50,8 +50,9 @@ def expiring_from(issued: pb.IssuedCertificate) -> datetime:
     return not_after - min(EXPIRES_SOON, (not_after - not_before) / 6)
 
 
-def _failure(certificate: pb.Certificate) -> str:
-    if not certificate.HasField("failure"):
-        return ""
+def error_of(certificate: pb.Certificate) -> str:
+    """Why it is not issued or renewed; empty if nothing stands in the way."""
+    if certificate.unreachable or not certificate.HasField("failure"):
+        return certificate.unreachable
     failure = certificate.failure
     return f"{failure.message}; next attempt at {failure.retry_at.ToDatetime(UTC):%Y-%m-%d %H:%M} UTC"

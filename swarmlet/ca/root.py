@@ -220,7 +220,13 @@ class RootCA:
         )
         return self._signed(leaf) + self.cross_signed_pem + self.certificate_pem
 
-    def sign_pages(self, names: Sequence[str], now: datetime) -> tuple[bytes, bytes]:
+    def sign_pages(
+        self,
+        names: Sequence[str],
+        now: datetime,
+        common_name: str = PAGES_COMMON_NAME,
+        lifetime: timedelta = PAGES_LIFETIME,
+    ) -> tuple[bytes, bytes]:
         """A certificate for a web server with these names and addresses, and its key: both PEM.
 
         It names no node, so that peers do not accept it as a node's. The root comes after the leaf.
@@ -229,12 +235,12 @@ class RootCA:
         key = ec.generate_private_key(ec.SECP256R1())
         leaf = (
             x509.CertificateBuilder()
-            .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, PAGES_COMMON_NAME)]))
+            .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]))
             .issuer_name(root.subject)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - CLOCK_SKEW)
-            .not_valid_after(min(now + PAGES_LIFETIME, root.not_valid_after_utc))
+            .not_valid_after(min(now + lifetime, root.not_valid_after_utc))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)

@@ -111,7 +111,12 @@ def _ids(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]
     return ids
 
 
+def list_certificates(client: Client) -> Sequence[pb.Certificate]:
+    return client.read(client.control.ListCertificates, pb.ListCertificatesRequest()).certificates
+
+
 _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {
+    "certificates": lambda client: [found.spec.name for found in list_certificates(client)],
     "configs": lambda client: [found.spec.name for found in client.find(pb.Config)],
     "networks": lambda client: [found.spec.name for found in client.find(pb.Network)],
     "nodes": lambda client: [found.description.hostname for found in client.find(pb.Node)],

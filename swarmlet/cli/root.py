@@ -12,6 +12,9 @@ from swarmlet.cli.paths import default_host
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 _COMMAND_GROUPS = {
+    "certificate": Lazy(
+        "swarmlet.cli.commands.certificate", "certificate", "Manage the certificates of routes"
+    ),
     "config": Lazy("swarmlet.cli.commands.secret_config", "config", "Manage Swarm configs"),
     "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),
     "dashboard": Lazy("swarmlet.cli.commands.dashboard", "dashboard", "Open the dashboard in a browser"),

@@ -206,6 +206,8 @@ def initial_spec(
     )
     spec.raft.snapshot_interval = options.snapshot_interval or SNAPSHOT_INTERVAL
     spec.raft.keep_old_snapshots = options.max_snapshots
+    if options.acme.ByteSize():
+        spec.acme.CopyFrom(options.acme)
     settings = RaftSettings()
     spec.raft.heartbeat_tick = 1
     spec.raft.election_tick = ELECTION_TICKS

@@ -28,6 +28,7 @@ from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.revisions import Revisions
+from swarmlet.control.resources.route_certificates import RouteCertificates
 from swarmlet.control.resources.routes import Routes
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
@@ -49,6 +50,7 @@ class Control(
     Payloads,
     Networks,
     Routes,
+    RouteCertificates,
     Volumes,
     Watches,
 ):

@@ -184,6 +184,11 @@ class ControlInterface:
     update_secret = _write(pb.UpdateSecretRequest, pb.UpdateSecretResponse)
     remove_secret = _write(pb.RemoveSecretRequest, pb.RemoveSecretResponse)
 
+    list_certificates = _read(pb.ListCertificatesRequest, pb.ListCertificatesResponse)
+    add_certificate = _write(pb.AddCertificateRequest, pb.AddCertificateResponse)
+    renew_route_certificate = _write(pb.RenewRouteCertificateRequest, pb.RenewRouteCertificateResponse)
+    remove_certificate = _write(pb.RemoveCertificateRequest, pb.RemoveCertificateResponse)
+
     list_networks = _read(pb.ListNetworksRequest, pb.ListNetworksResponse)
     get_network = _read(pb.GetNetworkRequest, pb.GetNetworkResponse)
     create_network = _write(pb.CreateNetworkRequest, pb.CreateNetworkResponse)

@@ -302,6 +302,8 @@ class Lab:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("SWARMLET_")}
         environment[layouts.LAB_VARIABLE] = str(self.layout.directory)
         environment[layouts.NODE_VARIABLE] = str(node.directory)
+        # No public authority can reach a lab.
+        environment["SWARMLET_ACME_DIRECTORY"] = "none"
         command = daemon_command(
             node, self.layout.runtime, self.backend.engine_url(node), root=self.layout.root
         )

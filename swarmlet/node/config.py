@@ -56,5 +56,7 @@ class DaemonConfig:
     """PEM file, the server's certificate first; None: the swarm signs one."""
     dashboard_key: Path | None = None
     """PEM file; None: the key is in the certificate's file."""
+    acme_directory: str = ""
+    """For a swarm that has set none. Empty: the swarm's root then signs for all names of routes."""
     raft: RaftSettings | None = None
     """None: the defaults."""

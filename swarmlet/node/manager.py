@@ -36,6 +36,7 @@ from swarmlet.control.grpc import add_control_to_server, call, forwarded_author,
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.manager.certificates.issuer import keep_certificates, real_outside
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
@@ -160,6 +161,7 @@ class Manager:
             self.store, now=now, consensus=self.raft, managers=self.manager_addresses
         )
         self._now = now
+        self._authority = real_outside(config.acme_directory)
         self._check_tag: CheckTag = check_tag
         self._keeper = MembershipReconciler(self.store, self.raft)
         self._interceptor = RoleInterceptor(
@@ -424,6 +426,8 @@ class Manager:
                     group.create_task(keep_moving(self.store, self._calls, self._now), name="volume moves")
                     follower = ImageFollower(self.store, self._control, self._check_tag, self._now)
                     group.create_task(follower.run(), name="images")
+                    certificates = keep_certificates(self.store, self._authority, self._now)
+                    group.create_task(certificates, name="certificates")
                     self.controllers = [
                         ReconcileLoop(self.store, controller, now=self._now)
                         for controller in all_controllers(self.dispatcher.usage)

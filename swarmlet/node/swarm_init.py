@@ -98,6 +98,8 @@ async def apply_settings(request: pb.SwarmInitRequest, control: ControlInterface
         spec.orchestration.task_history_retention_limit = request.task_history_limit
     if request.HasField("auto_lock"):
         spec.encryption_config.auto_lock_managers = request.auto_lock
+    if request.acme.ByteSize():
+        spec.acme.MergeFrom(request.acme)
     if spec != cluster.spec:
         await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=spec))
     if request.HasField("availability"):

@@ -5,8 +5,6 @@ from __future__ import annotations
 from swarmlet.api import pb
 from swarmlet.store.tables import Tables
 
-CERTIFICATES_MAX = 2_000
-
 
 def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
     """The certificate that serves a host name, or will once it has `issued`; None if there is none yet.

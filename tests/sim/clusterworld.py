@@ -20,6 +20,7 @@ from swarmlet.control.bootstrap import new_node, write_initial_cluster
 from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
 from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
+from tests.sim.authority import Authority
 from tests.sim.engine import Engine
 from tests.sim.hosts import EPOCH, Daemon, Host, SimManager
 from tests.sim.invariants import InvariantChecker
@@ -54,6 +55,7 @@ class ClusterWorld:
         self.loop = asyncio.get_running_loop()
         self.network = Network(random.Random(f"network {seed}"), delay_seconds=delay_seconds)
         self.registry = Registry()
+        self.authority = Authority(EPOCH)
         self.raft_settings = RaftSettings(
             heartbeat_seconds=heartbeat_seconds,
             election_seconds_min=election_seconds,

@@ -40,6 +40,7 @@ from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL, RELAY_PROTOCOL
+from tests.sim.authority import Authority
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.engine import Engine, RecordingProxy
 from tests.sim.leaderships import tell_of_leaderships
@@ -61,6 +62,7 @@ class Ground(Protocol):
 
     network: Network
     registry: Registry
+    authority: Authority
     raft_settings: RaftSettings
     manager_names: list[str]
     sync_seconds: float
@@ -182,6 +184,7 @@ class SimManager(Manager):
         self._rng = rng = random.Random(host.rng.random())
         self.address = host.name
         self._now = host.now
+        self._authority = ground.authority.outside()
         self._check_tag = ground.registry.check_tag
         self.store = WatchedStore(ground, host, rng)
         self.links = RaftLinks(ground.network, process, self._peer_links)

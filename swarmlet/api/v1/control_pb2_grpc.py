@@ -180,6 +180,26 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretResponse.FromString,
                 _registered_method=True)
+        self.ListCertificates = channel.unary_unary(
+                '/swarmlet.v1.Control/ListCertificates',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesResponse.FromString,
+                _registered_method=True)
+        self.AddCertificate = channel.unary_unary(
+                '/swarmlet.v1.Control/AddCertificate',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateResponse.FromString,
+                _registered_method=True)
+        self.RenewRouteCertificate = channel.unary_unary(
+                '/swarmlet.v1.Control/RenewRouteCertificate',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.FromString,
+                _registered_method=True)
+        self.RemoveCertificate = channel.unary_unary(
+                '/swarmlet.v1.Control/RemoveCertificate',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateResponse.FromString,
+                _registered_method=True)
         self.ListNetworks = channel.unary_unary(
                 '/swarmlet.v1.Control/ListNetworks',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListNetworksRequest.SerializeToString,
@@ -489,6 +509,30 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListCertificates(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddCertificate(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewRouteCertificate(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveCertificate(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListNetworks(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -793,6 +837,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveSecret,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretResponse.SerializeToString,
+            ),
+            'ListCertificates': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListCertificates,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesResponse.SerializeToString,
+            ),
+            'AddCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddCertificate,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateResponse.SerializeToString,
+            ),
+            'RenewRouteCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewRouteCertificate,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.SerializeToString,
+            ),
+            'RemoveCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveCertificate,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateResponse.SerializeToString,
             ),
             'ListNetworks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListNetworks,
@@ -1708,6 +1772,114 @@ class Control:
             '/swarmlet.v1.Control/RemoveSecret',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveSecretResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListCertificates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListCertificates',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListCertificatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/AddCertificate',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewRouteCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/RenewRouteCertificate',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/RemoveCertificate',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveCertificateResponse.FromString,
             options,
             channel_credentials,
             insecure,

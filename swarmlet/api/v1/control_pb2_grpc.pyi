@@ -74,6 +74,10 @@ class ControlStub:
     CreateSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateSecretRequest, _control_pb2.CreateSecretResponse]
     UpdateSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateSecretRequest, _control_pb2.UpdateSecretResponse]
     RemoveSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveSecretRequest, _control_pb2.RemoveSecretResponse]
+    ListCertificates: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListCertificatesRequest, _control_pb2.ListCertificatesResponse]
+    AddCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddCertificateRequest, _control_pb2.AddCertificateResponse]
+    RenewRouteCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]
+    RemoveCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveCertificateRequest, _control_pb2.RemoveCertificateResponse]
     ListNetworks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListNetworksRequest, _control_pb2.ListNetworksResponse]
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
@@ -134,6 +138,10 @@ class ControlAsyncStub(ControlStub):
     CreateSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateSecretRequest, _control_pb2.CreateSecretResponse]  # type: ignore[assignment]
     UpdateSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateSecretRequest, _control_pb2.UpdateSecretResponse]  # type: ignore[assignment]
     RemoveSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveSecretRequest, _control_pb2.RemoveSecretResponse]  # type: ignore[assignment]
+    ListCertificates: _aio.UnaryUnaryMultiCallable[_control_pb2.ListCertificatesRequest, _control_pb2.ListCertificatesResponse]  # type: ignore[assignment]
+    AddCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.AddCertificateRequest, _control_pb2.AddCertificateResponse]  # type: ignore[assignment]
+    RenewRouteCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]  # type: ignore[assignment]
+    RemoveCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveCertificateRequest, _control_pb2.RemoveCertificateResponse]  # type: ignore[assignment]
     ListNetworks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListNetworksRequest, _control_pb2.ListNetworksResponse]  # type: ignore[assignment]
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]  # type: ignore[assignment]
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
@@ -365,6 +373,34 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveSecretRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveSecretResponse, _abc.Awaitable[_control_pb2.RemoveSecretResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListCertificates(
+        self,
+        request: _control_pb2.ListCertificatesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListCertificatesResponse, _abc.Awaitable[_control_pb2.ListCertificatesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def AddCertificate(
+        self,
+        request: _control_pb2.AddCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.AddCertificateResponse, _abc.Awaitable[_control_pb2.AddCertificateResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RenewRouteCertificate(
+        self,
+        request: _control_pb2.RenewRouteCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RenewRouteCertificateResponse, _abc.Awaitable[_control_pb2.RenewRouteCertificateResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveCertificate(
+        self,
+        request: _control_pb2.RemoveCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RemoveCertificateResponse, _abc.Awaitable[_control_pb2.RemoveCertificateResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListNetworks(

@@ -103,6 +103,8 @@ def _parse_restart_grace(text: str) -> timedelta:
 # Docker allows no less than 1h0m0s either: managers would do little but sign. The flag is for tests of
 # renewals, like the project's own, which cannot wait for half an hour.
 @click.option("--cert-expiry-min", type=Flag("duration", parse_positive_duration, DURATION), hidden=True)
+# Labs and tests set the variable to "none", so that no route there leads to a public authority.
+@click.option("--acme-directory", default="letsencrypt", envvar="SWARMLET_ACME_DIRECTORY", hidden=True)
 @click.option("--hostname", default=sockets.gethostname, metavar="string", help="Name of this node")
 @click.option(
     "--restart-grace",
@@ -161,12 +163,15 @@ def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: 
 
     skip_unused_imports()
     _import_structlog()
+    from swarmlet.api.defaults import ACME_DIRECTORIES
     from swarmlet.ca.root import CERT_EXPIRY_MIN
     from swarmlet.cli.daemon_commands import DaemonCommands
     from swarmlet.node.config import DaemonConfig
     from swarmlet.node.daemon import run
 
     least = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
+    directory = given["acme_directory"]
+    given["acme_directory"] = {**ACME_DIRECTORIES, "none": ""}.get(directory, directory)
     status = run(
         DaemonConfig(
             state_dir=state_dir.absolute(),

@@ -6,6 +6,13 @@ from collections.abc import Mapping
 from typing import Final
 
 EXAMPLES: Final[Mapping[str, str]] = {
+    "certificate": "ls",
+    "certificate add": "fullchain.pem privkey.pem",
+    "certificate inspect": "--format '{{.Issued.Issuer}}' shop.example.com",
+    "certificate ls": "--format '{{.Name}}: {{.Expires}}'",
+    "certificate renew": "shop.example.com",
+    "certificate rm": "shop.example.com",
+    "certificate sign": "'*.office.example.com'",
     "completion": "bash",
     "config": "ls",
     "config create": "--label tier=web nginx.conf ./nginx.conf",

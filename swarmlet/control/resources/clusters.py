@@ -14,6 +14,7 @@ from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.base import ControlBase
 from swarmlet.control.resources.volumes import require_claims
+from swarmlet.control.validation.acme_settings import validate_acme
 from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
@@ -91,6 +92,7 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
         raise InvalidArgument("heartbeat time period cannot be a negative duration")
     validate_cleanup(spec.image_cleanup)
     validate_router_config(spec.router)
+    validate_acme(spec.acme)
     validate_allowed(list(spec.allowed_privileges))
     if spec.name != CLUSTER_NAME:
         raise InvalidArgument("modification of cluster name is not allowed")

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from swarmlet.cli import pb
+from swarmlet.cli.commands.certificate import acme_changes, acme_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
 from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
 from swarmlet.cli.errors import CliError
@@ -57,6 +58,7 @@ def swarm() -> None:
 
 
 @swarm.command("init")
+@acme_flags
 @advertise_flag
 @BoolFlag.option(
     "--autolock",
@@ -115,6 +117,7 @@ def init(
         default_addr_pool=[p.strip() for text in given["default_addr_pool"] for p in text.split(",")],
         subnet_size=given["default_addr_pool_mask_length"],
         data_path_port=given["data_path_port"],
+        acme=acme_changes(given) or None,
     )
     client = options.connect()
     response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
@@ -223,6 +226,7 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 
 
 @swarm.command("update")
+@acme_flags
 @click.option(
     "--allow",
     metavar="list",
@@ -270,7 +274,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         click.echo(ctx.get_help())
         return
 
-    was_locking = False
+    was_locking, acme = False, acme_changes(given)
 
     def edit(cluster: pb.Cluster) -> None:
         nonlocal was_locking
@@ -292,6 +296,8 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         _set_router(spec, given)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
+        for name, value in acme.items():
+            setattr(spec.acme, name, value)
 
     client = ctx.obj.connect()
     client.update(pb.Cluster, None, edit)

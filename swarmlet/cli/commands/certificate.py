@@ -1,0 +1,218 @@
+"""`swarmlet certificate`: the certificates of routes. Also the flags for the swarm's ACME settings.
+
+Keys and passphrases come from files or a prompt, never from the command line.
+"""
+
+from __future__ import annotations
+
+import sys
+from datetime import UTC, datetime
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.commands.secret_config import read_data
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.completion import files, names
+from swarmlet.cli.framework.flags import format_flag, template_flag, together
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import list_certificates, print_each, warn
+from swarmlet.util.textfile import decode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from swarmlet.cli.client import Client
+
+_HEADERS = {
+    "Name": "NAME",
+    "Source": "SOURCE",
+    "InUse": "IN USE",
+    "Status": "STATUS",
+    "ID": "ID",
+    "State": "STATE",
+    "Names": "NAMES",
+    "Issuer": "ISSUER",
+    "Expires": "EXPIRES",
+}
+
+acme_flags = together(
+    click.option(
+        "--acme-ca-cert", metavar="pem-file", help="Root certificate that the ACME directory is verified with"
+    ),
+    click.option(
+        "--acme-check",
+        type=click.Choice(["on", "off"]),
+        help="Check that a name reaches the swarm before ordering its certificate (default on)",
+    ),
+    click.option(
+        "--acme-directory",
+        metavar="url",
+        help='Where certificates of routes are ordered: a URL, "letsencrypt" (default) or '
+        '"letsencrypt-staging"',
+    ),
+    click.option("--acme-email", metavar="string", help="Address at which the ACME authority can reach you"),
+    click.option(
+        "--acme-resolver", metavar="ip[:port]", help="Name server for that check (default: the leader's own)"
+    ),
+)
+"""Of `swarm init` and `swarm update`. An empty value takes a setting away."""
+
+
+def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields of ACMEConfig that `acme_flags` have set. Raises CliError."""
+    from swarmlet.api.defaults import ACME_DIRECTORIES
+
+    directory, check, ca_cert = given["acme_directory"], given["acme_check"], given["acme_ca_cert"]
+    fields = {
+        "email": given["acme_email"],
+        "directory_url": ACME_DIRECTORIES.get(directory, directory),
+        "ca_cert": _read_pem([ca_cert], partial(_no_passphrase, ca_cert)).decode() if ca_cert else ca_cert,
+        "resolver": given["acme_resolver"],
+        "skip_check": None if check is None else check == "off",
+    }
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+@click.group("certificate", cls=Group)
+def certificate() -> None:
+    """Manage the certificates of routes"""
+
+
+@certificate.command("ls")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display names")
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
+    """List certificates"""
+    rows = [_row(each) for each in sorted(list_certificates(options.connect()), key=lambda c: c.spec.name)]
+    write_rows(rows, _HEADERS, list(_HEADERS)[:4], template=template or ("{{.Name}}" if quiet else None))
+
+
+@certificate.command("inspect", usage="[OPTIONS] NAME [NAME...]", completes=names("certificates"))
+@template_flag
+@click.pass_obj
+def inspect_some(options: GlobalOptions, args: tuple[str, ...], template: str | None) -> None:
+    """Display detailed information on one or more certificates"""
+    listed = cache(list_certificates)
+
+    def fetch(client: Client, reference: str) -> pb.Certificate:
+        name = _canonical(reference)
+        for each in listed(client):
+            if each.spec.name == name:
+                return each
+        raise CliError(f"certificate {reference} not found")
+
+    inspect(options, args, fetch, template=template)
+
+
+@certificate.command("add", usage="[OPTIONS] FILE|- [FILE...]", completes=files)
+@click.option("--passphrase-file", metavar="file", help="File with the passphrase of an encrypted key")
+@click.pass_obj
+def add(options: GlobalOptions, args: tuple[str, ...], passphrase_file: str | None) -> None:
+    """Add a certificate of your own, or replace it
+
+    The files have the certificate, its chain and its key, in any order: PEM, DER, PKCS #7 or PKCS #12.
+    It serves the routes of all its names, and is known by the first.
+    """
+    pem = _read_pem(args, cache(partial(_passphrase, passphrase_file)))
+    _add(options, pb.AddCertificateRequest(pem=pem))
+
+
+@certificate.command("sign", usage="NAME")
+@click.pass_obj
+def sign(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Have the swarm's root sign and renew the certificate of a name or wildcard
+
+    For names that no public authority can reach. Clients must trust the root that "swarm ca" prints.
+    """
+    _add(options, pb.AddCertificateRequest(sign_name=_canonical(args[0])))
+
+
+@certificate.command("renew", usage="NAME [NAME...]", completes=names("certificates"))
+@click.pass_obj
+def renew(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Renew certificates now, or try again after a failure
+
+    Returns at once; "certificate ls" shows the result.
+    """
+    client = options.connect()
+    method = client.control.RenewRouteCertificate
+    print_each(
+        args, lambda name: client.write(method, pb.RenewRouteCertificateRequest(name=_canonical(name)))
+    )
+
+
+@certificate.command("rm", usage="NAME [NAME...]", completes=names("certificates"))
+@click.pass_obj
+def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
+    """Remove one or more certificates
+
+    Routes that they have served get automatic ones.
+    """
+    client = options.connect()
+    method = client.control.RemoveCertificate
+    print_each(args, lambda name: client.write(method, pb.RemoveCertificateRequest(name=_canonical(name))))
+
+
+def _add(options: GlobalOptions, request: pb.AddCertificateRequest) -> None:
+    client = options.connect()
+    response = client.write(client.control.AddCertificate, request)
+    warn(response.warnings, "WARNING: ")
+    click.echo(response.certificate.spec.name)
+
+
+def _canonical(name: str) -> str:
+    from swarmlet.api.errors import InvalidArgument
+    from swarmlet.api.routes.spec import canonical_host
+
+    host = name.removeprefix("*.")
+    try:
+        return name.removesuffix(host) + canonical_host(host)
+    except InvalidArgument:
+        # Users' certificates may have names that routes cannot. The daemon decides.
+        return name or "."
+
+
+def _read_pem(paths: Sequence[str], passphrase: Callable[[], bytes]) -> bytes:
+    from swarmlet.ca.certificate_files import read_as_pem
+
+    try:
+        return b"".join(read_as_pem(read_data(path), path, passphrase) for path in paths)
+    except ValueError as error:
+        raise CliError(str(error)) from None
+
+
+def _passphrase(path: str | None) -> bytes:
+    if path is not None:
+        return decode(read_data(path), path).partition("\n")[0].encode()
+    if not sys.stdin.isatty():
+        raise CliError("the key is encrypted: give its passphrase with --passphrase-file")
+    return str(click.prompt("Passphrase of the key", hide_input=True, err=True)).encode()
+
+
+def _no_passphrase(path: str) -> bytes:
+    raise CliError(f"{path} has a private key: give a file with only the root certificate")
+
+
+def _row(found: pb.Certificate) -> dict[str, Any]:
+    from swarmlet.api.enum_names import word_of
+    from swarmlet.ca.certificate_state import state_of
+
+    state = state_of(found, datetime.now(UTC))
+    return {
+        "ID": found.id,
+        "Name": found.spec.name,
+        "Source": word_of(pb.CertificateSource, found.spec.source),
+        "InUse": "no" if found.HasField("unused_since") else "yes",
+        "Status": str(state),
+        "State": state.word,
+        "Names": ",".join(found.issued.names),
+        "Issuer": found.issued.issuer,
+        "Expires": found.issued.not_after.ToJsonString() if found.HasField("issued") else "",
+    }

@@ -1,0 +1,376 @@
+"""Gets and renews the certificates that `lifecycle` has asked for: from the authority, or the swarm's root.
+
+An order's key is stored before the authority hears of it, its URL before the challenge, and every failure
+with the time of the next attempt. So a new leader resumes orders, and keeps to the backoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import datetime
+from functools import lru_cache
+from typing import Any
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, SwarmletError
+from swarmlet.ca.identity import new_key_and_csr
+from swarmlet.ca.root import RootCA, root_digest
+from swarmlet.ca.route_certificates import parse_certificate, sign_with_root
+from swarmlet.manager.certificates import backoff
+from swarmlet.manager.certificates.lifecycle import CertificateLifecycle, acme_settings, source_for
+from swarmlet.manager.certificates.name_check import check_name
+from swarmlet.manager.certificates.outside import (
+    NameCheck,
+    OrderError,
+    OrderLost,
+    OrderRejected,
+    Outside,
+    RateLimited,
+    Session,
+    T,
+)
+from swarmlet.manager.reconcile import ReconcileLoop
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.watch import WatchOverflow
+
+ATTEMPTS_MAX = 32
+"""At a time. Most of them only check a name."""
+ORDERS_MAX = 4
+CHECK_SECONDS = (1.0, 30.0)
+"""The shortest and the longest pause between two checks of a name."""
+DOUBT_SECONDS = 60.0
+"""How long a name that may reach the swarm gets to prove it, for example while the routers start."""
+ORDER_SECONDS = 180.0
+"""After that, an order that makes no progress gives way to others, and is resumed later."""
+RENEWAL_INFO_SECONDS = (3600.0, 86400.0)
+_SCAN_GAP_SECONDS = 0.1
+_SLEEP_SECONDS_MAX = 600.0
+"""The wall clock may be set meanwhile."""
+
+log = structlog.get_logger(__name__)
+
+# One more than the orders, for the swarm's root while the authority is silent.
+_threads = ThreadPoolExecutor(ORDERS_MAX + 1, "certificates")
+_root_digest = lru_cache(maxsize=2)(root_digest)
+
+
+def real_outside(default_directory: str) -> Outside:
+    def connect(settings: pb.ACMEConfig, account_key_pem: bytes) -> Session:
+        # In a thread, and only on leaders that order.
+        from swarmlet.manager.certificates.acme_client import AcmeSession
+
+        return AcmeSession(settings, account_key_pem)
+
+    async def in_thread(work: Callable[..., T], /, *arguments: Any) -> T:
+        return await asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
+
+    return Outside(default_directory, connect, check_name, in_thread)
+
+
+async def keep_certificates(store: Store, outside: Outside, now: Callable[[], datetime]) -> None:
+    """Runs on the leader until cancelled."""
+    async with asyncio.TaskGroup() as group:
+        group.create_task(
+            ReconcileLoop(store, CertificateLifecycle(outside.default_directory), now=now).run()
+        )
+        group.create_task(_Issuer(store, outside, now).run())
+
+
+class _Superseded(Exception):
+    """The certificate was removed, or has another source now."""
+
+
+@dataclass
+class _Pace:
+    """What only this leader knows about one certificate's attempts."""
+
+    renewal_info_at: float
+    not_before: float = 0
+    unreachable_since: float | None = None
+    check: NameCheck | None = None
+    """The one that has led to the present order."""
+
+
+class _Issuer:
+    def __init__(self, store: Store, outside: Outside, now: Callable[[], datetime]) -> None:
+        self._store = store
+        self._outside = outside
+        self._now = now
+        self._paces: dict[str, _Pace] = {}
+        self._running: set[str] = set()
+        self._orders = asyncio.Semaphore(ORDERS_MAX)
+        self._connecting = asyncio.Lock()
+        self._wake = asyncio.Event()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch())
+            while True:
+                self._wake.clear()
+                seconds = self._begin_attempts(group) - self._seconds()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(seconds, _SLEEP_SECONDS_MAX)):
+                        await self._wake.wait()
+                await asyncio.sleep(_SCAN_GAP_SECONDS)
+
+    async def _watch(self) -> None:
+        with self._store.watching(lambda c: isinstance(c.current, pb.Certificate | pb.Cluster)) as watcher:
+            while True:
+                self._wake.set()
+                with suppress(WatchOverflow):
+                    await watcher.next()
+
+    def _begin_attempts(self, group: asyncio.TaskGroup) -> float:
+        """Begins those that are due, as far as there is room. Returns when the next one is."""
+        now, settings = self._seconds(), self._settings()
+        certificates = list(self._store.view.certificates)
+        first_info_at = now + RENEWAL_INFO_SECONDS[0]
+        self._paces = {c.id: self._paces.get(c.id) or _Pace(first_info_at) for c in certificates}
+        waiting = sorted((self._due_at(c, settings), c.id) for c in certificates if c.id not in self._running)
+        for due_at, certificate_id in waiting:
+            if due_at > now:
+                return due_at
+            if len(self._running) < ATTEMPTS_MAX:
+                self._running.add(certificate_id)
+                group.create_task(self._attempt(certificate_id, self._paces[certificate_id]))
+        return math.inf
+
+    def _due_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+        spec, pace = certificate.spec, self._paces[certificate.id]
+        if spec.source == pb.CERTIFICATE_SOURCE_USER:
+            return math.inf
+        if spec.automatic and (
+            certificate.HasField("unused_since") or spec.source != source_for(spec.name, settings)
+        ):
+            return math.inf
+        due_at = self._renewal_at(certificate, settings)
+        if spec.source == pb.CERTIFICATE_SOURCE_ACME:
+            due_at = min(due_at, pace.renewal_info_at)
+        return max(due_at, pace.not_before, backoff.idle_until(certificate.failure, settings))
+
+    def _renewal_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+        is_acme = certificate.spec.source == pb.CERTIFICATE_SOURCE_ACME
+        signer = settings.directory_url if is_acme else _root_digest(self._cluster().root_ca.certificate_pem)
+        return certificate.renew_at.seconds if certificate.issued.signer == signer else 0
+
+    async def _attempt(self, certificate_id: str, pace: _Pace) -> None:
+        try:
+            certificate, settings = self._store.view.certificates.get(certificate_id), self._settings()
+            if certificate is not None and self._due_at(certificate, settings) <= self._seconds():
+                await self._try(certificate, settings, pace)
+        except _Superseded:
+            pass
+        except SwarmletError as error:
+            log.warning("certificate not stored", certificate=certificate_id, error=str(error))
+            pace.not_before = self._seconds() + CHECK_SECONDS[0]
+        except Exception:
+            # A defect here must not restart the dispatcher and all other controllers.
+            log.exception("certificate not issued", certificate=certificate_id)
+            pace.not_before = self._seconds() + backoff.UNAVAILABLE_SECONDS[1]
+        finally:
+            self._running.discard(certificate_id)
+            self._wake.set()
+
+    async def _try(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> None:
+        is_ordered = certificate.order.url and certificate.order.directory_url == settings.directory_url
+        try:
+            if certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
+                await self._sign(certificate)
+            elif self._renewal_at(certificate, settings) > self._seconds():
+                await self._follow_renewal_info(certificate, settings, pace)
+            elif is_ordered or await self._may_order(certificate, settings, pace):
+                async with self._orders:
+                    await self._order(certificate, settings)
+        except OrderError as error:
+            await self._store_failure(certificate, settings, error, pace.check)
+
+    async def _sign(self, certificate: pb.Certificate) -> None:
+        stored = self._cluster().root_ca
+        root = RootCA(stored.certificate_pem, stored.private_key_pem)
+        try:
+            issued = await self._outside.in_thread(sign_with_root, root, certificate.spec.name, self._now())
+        except InvalidArgument as error:
+            raise OrderError(str(error)) from error
+        await self._store_issued(certificate, issued)
+
+    async def _may_order(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> bool:
+        """Checks the name; if the answer is no, stores why and plans the next check."""
+        thumbprint = (await self._account()).thumbprint
+        check = NameCheck()
+        if not settings.skip_check:
+            nodes = [n.status.addr for n in self._store.view.nodes if n.status.state == pb.NODE_STATE_READY]
+            check = await self._outside.check_name(
+                certificate.spec.name, thumbprint, settings.resolver, nodes
+            )
+        now = self._seconds()
+        if not check.problem or pace.unreachable_since is None:
+            pace.unreachable_since = now if check.problem else None
+        waited = now - (pace.unreachable_since or now)
+        is_promising = not check.problem or (check.may_work and waited >= DOUBT_SECONDS)
+        problem = "" if is_promising else check.problem
+        await self._edit(certificate, lambda changed: setattr(changed, "unreachable", problem))
+        if is_promising and backoff.may_order(certificate.failure, settings, check, now):
+            pace.check = check
+            return True
+        pace.not_before = now + min(max(CHECK_SECONDS[0], waited / 10), CHECK_SECONDS[1])
+        return False
+
+    async def _order(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
+        in_thread, name, order = self._outside.in_thread, certificate.spec.name, deepcopy(certificate.order)
+        session = await self._connect(settings)
+        if order.directory_url != settings.directory_url:
+            order = pb.CertificateOrder(directory_url=settings.directory_url, key_pem=new_key_and_csr()[0])
+            await self._edit(certificate, lambda changed: changed.order.CopyFrom(order))
+        elif not order.url:
+            # The leader before may have died before it could store the answer.
+            order.url = await in_thread(session.find_order, name)
+        order.url = order.url or await in_thread(session.new_order, name, order.key_pem)
+        await self._edit(certificate, lambda changed: changed.order.CopyFrom(order))
+        began_at = self._seconds()
+        while not (progress := await in_thread(session.advance, order.url, name, order.key_pem)).chain_pem:
+            waited = self._seconds() - began_at
+            if progress.wait_seconds > ORDER_SECONDS:
+                message = "the authority needs more time for the order"
+                raise RateLimited(message, seconds=progress.wait_seconds, affects_all_names=False)
+            if waited > ORDER_SECONDS:
+                raise OrderError("the authority has not completed the order yet")
+            await asyncio.sleep(max(progress.wait_seconds, waited / 5))
+        try:
+            issued, _ = await in_thread(
+                parse_certificate, progress.chain_pem + b"\n" + order.key_pem, self._now()
+            )
+        except InvalidArgument as error:
+            # Not another order: if the fault is this leader's clock, each would be wasted.
+            raise OrderError(f"the authority's certificate cannot be used: {error}") from error
+        if name not in issued.names:
+            raise OrderRejected(f"the authority's certificate is for {issued.names[0]}")
+        issued.signer = settings.directory_url
+        await self._store_issued(certificate, issued)
+
+    async def _follow_renewal_info(
+        self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace
+    ) -> None:
+        """Renews earlier if the authority asks for it (RFC 9773), as it does before it revokes."""
+        now, (shortest, longest) = self._seconds(), RENEWAL_INFO_SECONDS
+        pace.renewal_info_at = now + shortest
+        try:
+            async with self._orders:
+                session = await self._connect(settings)
+                chain_pem = certificate.issued.chain_pem.encode()
+                renew_at, again_at = await self._outside.in_thread(session.renewal_time, chain_pem)
+        except OrderError as error:
+            log.info("no renewal information", name=certificate.spec.name, error=str(error))
+            return
+        pace.renewal_info_at = min(max(again_at, now + shortest), now + longest)
+        if renew_at is not None and renew_at < min(pace.renewal_info_at, certificate.renew_at.seconds):
+            await self._edit(certificate, lambda changed: changed.renew_at.FromSeconds(int(renew_at)))
+
+    async def _connect(self, settings: pb.ACMEConfig) -> Session:
+        # One at a time: a key that is registered twice at once may get two accounts.
+        async with self._connecting:
+            account = await self._account()
+            seconds = account.backoff_until.seconds - self._seconds()
+            if seconds > 0 and account.backoff_directory_url == settings.directory_url:
+                raise RateLimited(account.backoff_reason, seconds=seconds, affects_all_names=False)
+            try:
+                return await self._outside.in_thread(self._outside.connect, settings, account.key_pem)
+            except RateLimited as error:
+                await self._store_authority_backoff(settings, error)
+                raise
+
+    async def _account(self) -> pb.ACMEAccount:
+        if not self._cluster().HasField("acme_account"):
+            account = await self._outside.in_thread(_new_account)
+
+            def create(transaction: Transaction) -> None:
+                if not self._cluster().HasField("acme_account"):
+                    with transaction.edit(self._cluster()) as changed:
+                        changed.acme_account.CopyFrom(account)
+
+            await self._store.update(create)
+        return self._cluster().acme_account
+
+    async def _store_issued(self, certificate: pb.Certificate, issued: pb.IssuedCertificate) -> None:
+        not_before, not_after, now = issued.not_before.seconds, issued.not_after.seconds, int(self._seconds())
+        renew_at = not_after - (not_after - not_before) // 3
+
+        def change(changed: pb.Certificate) -> None:
+            changed.issued.CopyFrom(issued)
+            # One that is due from the start must not be renewed again and again.
+            changed.renew_at.FromSeconds(
+                renew_at if renew_at > now else max((now + not_after) // 2, now + 60)
+            )
+            for name in ("order", "failure", "unreachable"):
+                changed.ClearField(name)
+
+        await self._edit(certificate, change)
+        log.info("certificate issued", name=certificate.spec.name, issuer=issued.issuer)
+
+    async def _store_failure(
+        self, certificate: pb.Certificate, settings: pb.ACMEConfig, error: OrderError, check: NameCheck | None
+    ) -> None:
+        failure = backoff.failure_after(error, certificate.failure, settings, check, self._seconds())
+
+        def change(changed: pb.Certificate) -> None:
+            changed.failure.CopyFrom(failure)
+            if isinstance(error, OrderLost | OrderRejected):
+                changed.ClearField("order")
+
+        log.warning("certificate not issued", name=certificate.spec.name, error=failure.message)
+        if isinstance(error, RateLimited):
+            await self._store_authority_backoff(settings, error)
+        await self._edit(certificate, change)
+
+    async def _store_authority_backoff(self, settings: pb.ACMEConfig, error: RateLimited) -> None:
+        if not error.affects_all_names:
+            return
+        failure = backoff.failure_after(error, pb.CertificateFailure(), settings, None, self._seconds())
+
+        def change(transaction: Transaction) -> None:
+            with transaction.edit(self._cluster()) as changed:
+                changed.acme_account.backoff_directory_url = settings.directory_url
+                changed.acme_account.backoff_until.CopyFrom(failure.retry_at)
+                changed.acme_account.backoff_reason = failure.message
+
+        await self._store.update(change)
+
+    async def _edit(self, certificate: pb.Certificate, change: Callable[[pb.Certificate], None]) -> None:
+        """Changes the certificate as it is now. Raises _Superseded, and what the store raises."""
+
+        def update(transaction: Transaction) -> None:
+            current = transaction.get(pb.Certificate, certificate.id)
+            if current is None or current.spec != certificate.spec:
+                raise _Superseded
+            changed = deepcopy(current)
+            change(changed)
+            if changed != current:
+                transaction.update(changed)
+
+        await self._store.update(update)
+
+    def _cluster(self) -> pb.Cluster:
+        cluster = self._store.view.cluster()
+        assert cluster is not None, "there are no certificates without it"
+        return cluster
+
+    def _settings(self) -> pb.ACMEConfig:
+        return acme_settings(self._store.view, self._outside.default_directory)
+
+    def _seconds(self) -> float:
+        return self._now().timestamp()
+
+
+def _new_account() -> pb.ACMEAccount:
+    import josepy
+
+    key_pem, _ = new_key_and_csr()
+    thumbprint = josepy.b64encode(josepy.JWK.load(key_pem).thumbprint())
+    return pb.ACMEAccount(key_pem=key_pem, thumbprint=thumbprint.decode())

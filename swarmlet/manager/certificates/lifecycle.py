@@ -1,0 +1,144 @@
+"""Keeps a certificate object for every name of a route, decides who signs it, and removes unused ones.
+
+There is one key: a wildcard that comes or goes concerns any number of names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from urllib.parse import urlsplit
+
+from swarmlet.api import pb
+from swarmlet.api.features import ROUTES_LEVEL
+from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.store.certificates import certificate_for
+from swarmlet.store.routes import changes_routes, routed_hosts
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import Change
+
+KEEP_UNUSED = timedelta(days=30)
+UNUSED_MAX = 500
+
+_NOT_PUBLIC = (
+    *(".test", ".internal", ".localhost", ".local", ".invalid", ".example", ".arpa", ".alt"),
+    *(".lan", ".home", ".corp", ".intranet", ".private", ".localdomain"),
+)
+"""Reserved, or in private use and not in the DNS."""
+
+
+def acme_settings(view: Tables, default_directory: str) -> pb.ACMEConfig:
+    """The swarm's, with the default filled in. Without a directory there is no authority."""
+    settings, cluster = pb.ACMEConfig(directory_url=default_directory), view.cluster()
+    if cluster is not None:
+        settings.MergeFrom(cluster.spec.acme)
+    return settings
+
+
+def source_for(name: str, settings: pb.ACMEConfig) -> pb.CertificateSource.ValueType:
+    """Who signs a name unless a user has said otherwise. An authority of one's own may sign any."""
+    is_public_authority = (urlsplit(settings.directory_url).hostname or "").endswith(".letsencrypt.org")
+    is_public_name = "." in name and not name.endswith(_NOT_PUBLIC)
+    if not settings.directory_url or (is_public_authority and not is_public_name):
+        return pb.CERTIFICATE_SOURCE_SWARM
+    return pb.CERTIFICATE_SOURCE_ACME
+
+
+class CertificateLifecycle:
+    name = "certificates"
+
+    def __init__(self, default_directory: str) -> None:
+        self._default_directory = default_directory
+
+    def keys(self, change: Change) -> Iterable[Key]:
+        match change.current:
+            case pb.Service():
+                is_relevant = changes_routes(change)
+            case pb.Certificate():
+                is_relevant = change.differs(lambda c: (c.spec, c.issued.fingerprint))
+            case pb.Cluster():
+                is_relevant = change.differs(lambda c: (c.spec.acme.directory_url, c.feature_level))
+            case _:
+                is_relevant = False
+        return ["all"] if is_relevant else []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return ["all"]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+        plan = Plan()
+        if view.feature_level >= ROUTES_LEVEL:
+            plan.gradual = self._edits(view, now, plan)
+        return plan
+
+    def _edits(self, view: Tables, now: datetime, plan: Plan) -> Iterator[Edit | None]:
+        settings = acme_settings(view, self._default_directory)
+        used: set[str] = set()
+        for host in routed_hosts(view):
+            certificate, source = certificate_for(view, host), source_for(host, settings)
+            if certificate is None:
+                yield _create(host, source)
+                continue
+            used.add(certificate.id)
+            is_outdated = certificate.spec.automatic and certificate.spec.source != source
+            yield _set_source(certificate.id, source) if is_outdated else None
+        unused = []
+        for certificate in view.certificates:
+            if (certificate.id in used) == certificate.HasField("unused_since"):
+                yield _set_unused(certificate.id, None if certificate.id in used else now)
+                plan.requeue_at(now)
+            elif certificate.spec.automatic and certificate.id not in used:
+                unused.append(certificate)
+        for number, certificate in enumerate(sorted(unused, key=lambda c: -c.unused_since.seconds)):
+            kept_until = _kept_until(certificate)
+            if number < UNUSED_MAX and now < kept_until:
+                plan.requeue_at(kept_until)
+            else:
+                yield _remove(certificate)
+
+
+def _kept_until(certificate: pb.Certificate) -> datetime:
+    """While it spares a route that comes back an order, or holds the authority's backoff."""
+    unused_since = certificate.unused_since.ToDatetime(UTC)
+    useful_until = max(
+        certificate.issued.not_after.ToDatetime(UTC),
+        certificate.failure.retry_at.ToDatetime(UTC),
+        unused_since + timedelta(hours=1 if certificate.HasField("order") else 0),
+    )
+    return min(useful_until, unused_since + KEEP_UNUSED)
+
+
+@edit
+def _create(tx: Transaction, host: str, source: pb.CertificateSource.ValueType) -> None:
+    if certificate_for(tx.view, host) is None:
+        spec = pb.CertificateSpec(name=host, source=source, automatic=True)
+        tx.create(pb.Certificate(id=tx.new_id(), spec=spec))
+
+
+@edit
+def _set_source(tx: Transaction, certificate_id: str, source: pb.CertificateSource.ValueType) -> None:
+    """What was issued keeps serving until the new source has replaced it."""
+    certificate = tx.get(pb.Certificate, certificate_id)
+    if certificate is not None and certificate.spec.automatic:
+        with tx.edit(certificate) as changed:
+            changed.spec.source = source
+            for field in ("order", "failure", "unreachable"):
+                changed.ClearField(field)
+
+
+@edit
+def _set_unused(tx: Transaction, certificate_id: str, since: datetime | None) -> None:
+    certificate = tx.get(pb.Certificate, certificate_id)
+    if certificate is not None:
+        with tx.edit(certificate) as changed:
+            changed.ClearField("unreachable")
+            changed.ClearField("unused_since")
+            if since is not None:
+                changed.unused_since.FromDatetime(since)
+
+
+@edit
+def _remove(tx: Transaction, certificate: pb.Certificate) -> None:
+    if tx.get(pb.Certificate, certificate.id) == certificate:
+        tx.delete(pb.Certificate, certificate.id)

@@ -1,0 +1,77 @@
+"""What the issuer needs from outside its event loop. Simulations replace all of it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from swarmlet.api import pb
+
+T = TypeVar("T")
+
+
+class OrderError(Exception):
+    """The attempt has failed, but the order can be resumed. The text is for users."""
+
+
+class OrderLost(OrderError):
+    """The authority does not know the order any more."""
+
+
+class OrderRejected(OrderError):
+    """The authority has refused; it counts such failures."""
+
+
+class RateLimited(OrderError):
+    def __init__(self, message: str, *, seconds: float, affects_all_names: bool) -> None:
+        super().__init__(message)
+        self.seconds = seconds
+        self.affects_all_names = affects_all_names
+
+
+class Progress(NamedTuple):
+    chain_pem: bytes = b""
+    """Empty until the order is complete."""
+    wait_seconds: float = 0
+
+
+class Session(Protocol):
+    """With an authority, as one account. The methods block, and raise OrderError."""
+
+    def find_order(self, name: str) -> str:
+        """The URL of an unfinished order for the name, if the authority lists one; else empty."""
+
+    def new_order(self, name: str, key_pem: bytes) -> str:
+        """Returns its URL."""
+
+    def advance(self, url: str, name: str, key_pem: bytes) -> Progress:
+        """Takes the next step that the order's state at the authority asks for."""
+
+    def renewal_time(self, chain_pem: bytes) -> tuple[float | None, float]:
+        """When the authority wants the certificate renewed, if it says so, and when to ask again."""
+
+
+class NameCheck(NamedTuple):
+    """Whether a name reaches the swarm."""
+
+    problem: str = ""
+    """Empty if all its addresses do."""
+    may_work: bool = False
+    """In spite of the problem: the authority may reach what the leader cannot."""
+    addresses: Sequence[str] = ()
+
+
+class Blocking(Protocol):
+    def __call__(self, work: Callable[..., T], /, *arguments: Any) -> Awaitable[T]: ...
+
+
+@dataclass(frozen=True)
+class Outside:
+    default_directory: str
+    """For swarms that have set none. Empty: the swarm's root signs all names."""
+    connect: Callable[[pb.ACMEConfig, bytes], Session]
+    """With the account's key, which it registers if need be. Blocks, and raises OrderError."""
+    check_name: Callable[[str, str, str, Sequence[str]], Awaitable[NameCheck]]
+    """As `name_check.check_name`."""
+    in_thread: Blocking

@@ -1,0 +1,76 @@
+"""A leader that keeps certificates, upon a store that outlives it."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.ca.certificate_state import state_of
+from swarmlet.ca.root import RootCA
+from swarmlet.manager.certificates.issuer import keep_certificates
+from swarmlet.store.certificates import certificate_for
+from swarmlet.util.task_set import cancel
+from tests.builders import a_cluster, a_service, make_store
+
+
+class Leader:
+    def __init__(self, outside, now, settings):
+        root = RootCA.create(now())
+        stored = pb.RootCA(certificate_pem=root.certificate_pem, private_key_pem=root.private_key_pem)
+        cluster = a_cluster(feature_level=FEATURE_LEVEL, root_ca=stored, spec=pb.ClusterSpec(acme=settings))
+        self.store = make_store(cluster, now=now)
+        self.view = self.store.view
+        self.now = now
+        self._outside = outside
+        self.task = None
+
+    async def replace(self):
+        """With one that knows only the store."""
+        await cancel(self.task)
+        self.task = asyncio.create_task(keep_certificates(self.store, self._outside, self.now))
+
+    async def route(self, *hosts):
+        for host in hosts:
+            service = a_service(host, id=host)
+            service.spec.endpoint_spec.routes.add(host=host, target_port=80)
+            await self.store.update(lambda tx, service=service: tx.create(service))
+
+    async def unroute(self, host):
+        await self.store.update(lambda tx: tx.delete(pb.Service, host))
+
+    async def change_cluster(self, change):
+        def update(tx):
+            with tx.edit(tx.view.cluster()) as cluster:
+                change(cluster)
+
+        await self.store.update(update)
+
+    def certificate(self, host):
+        return certificate_for(self.view, host) or pb.Certificate()
+
+    def state(self, host):
+        return state_of(certificate_for(self.view, host), self.now())
+
+    async def until(self, condition, seconds=60):
+        with self.store.watching() as watcher:
+            try:
+                async with asyncio.timeout(seconds):
+                    while not condition():
+                        await watcher.next()
+            except TimeoutError:
+                raise AssertionError([str(state_of(c, self.now())) for c in self.view.certificates]) from None
+
+    async def valid(self, host, seconds=60):
+        await self.until(lambda: self.state(host).word == "valid", seconds)
+        return self.certificate(host).issued
+
+
+@asynccontextmanager
+async def leading(outside, now, settings=None):
+    leader = Leader(outside, now, settings)
+    await leader.replace()
+    try:
+        yield leader
+        assert not leader.task.done()
+    finally:
+        await cancel(leader.task)
