@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from swarmlet.api import pb
 from swarmlet.ca.root import SigningKey, join_certificates, key_to_pem
 from swarmlet.transport.addresses import is_ip_address
 
@@ -48,6 +49,16 @@ def a_leaf(*names, issuer=None, key=None, start=None, days=90, usage=ExtendedKey
     ]
     start = start or datetime.now(UTC) - timedelta(minutes=1)
     return _signed(names[0] if names else "old.example.com", issuer, key, start, days * DAY, *extensions)
+
+
+def a_certificate(*, days_left=None, **fields):
+    """The stored object of shop.example.com; with `days_left` one was issued for 90 days."""
+    certificate = pb.Certificate(id="certificate", **fields)
+    certificate.spec.name = "shop.example.com"
+    if days_left is not None:
+        certificate.issued.not_after.FromDatetime(datetime.now(UTC) + days_left * DAY)
+        certificate.issued.not_before.FromDatetime(datetime.now(UTC) + (days_left - 90) * DAY)
+    return certificate
 
 
 def _signed(name, issuer, key, start, lifetime, *extensions):

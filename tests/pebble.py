@@ -78,7 +78,7 @@ class Pebble:
 
     def point(self, name: str, *addresses: str) -> None:
         """Sets the A records of a name."""
-        for path, body in (("/clear-a", {}), ("/add-a", {"addresses": addresses})):
+        for path, body in (("/clear-a", {}), *(("/add-a", {"addresses": [each]}) for each in addresses)):
             connection = http.client.HTTPConnection("127.0.0.1", self.ports["records"], timeout=30)
             assert _request(connection, "POST", path, json.dumps({"host": name, **body}), {}).status == 200
 

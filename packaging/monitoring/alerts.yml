@@ -57,6 +57,26 @@ groups:
             It should have been renewed when a fifth of its time was left. Without a valid one the
             node is cut off; its log says why no manager renews it.
 
+      - alert: SwarmletRouteCertificateFailing
+        expr: max by (job, name) (swarmlet_route_certificate_failing) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate of {{ $labels.name }} cannot be issued or renewed
+          description: '"swarmlet certificate ls" says why, and when the leader tries again.'
+
+      - alert: SwarmletRouteCertificateExpiring
+        expr: max by (job, name) (swarmlet_route_certificate_state{state=~"expiring|expired"}) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The certificate of {{ $labels.name }} expires soon, or has expired
+          description: >-
+            Replace one of your own with "swarmlet certificate add". For others,
+            "swarmlet certificate ls" says why they are not renewed.
+
       - alert: SwarmletDiskNearlyFull
         expr: swarmlet_state_disk_free_bytes / swarmlet_state_disk_size_bytes < 0.1
         for: 5m

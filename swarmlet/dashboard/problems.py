@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Final
 
 from swarmlet.control.quorum_errors import NO_LEADER
@@ -25,6 +26,8 @@ ROLLBACK_SECONDS: Final = 24 * 3600.0
 """How long a rolled-back update counts as a problem."""
 SUSPECT_SECONDS: Final = 3600.0
 """How long after its end an update is blamed for tasks that fail."""
+ISSUE_SECONDS: Final = 60.0
+"""How long a name's first certificate may take: the routers have to start first."""
 _FAILURES_MIN: Final = 3
 _DISK_CRITICAL_PERCENT: Final = 3
 
@@ -74,7 +77,7 @@ class Health:
 class Problem:
     severity: str
     kind: str
-    """One of "majority", "manager", "node", "disk", "volume" and "service"."""
+    """One of "majority", "manager", "node", "disk", "volume", "service" and "certificate"."""
     id: str
     title: str
     reason: str = ""
@@ -229,6 +232,29 @@ def disk_problem(node: Row) -> Problem | None:
     )
 
 
+def certificate_problem(certificate: Row, now: float) -> Problem | None:
+    """Of one that routes use: missing, not renewed, or near its end."""
+    name, error, not_after = certificate["name"], certificate["error"], certificate["notAfter"]
+
+    def problem(severity: str, title: str, since: float) -> Problem:
+        advice = f'The leader keeps trying. "swarmlet certificate renew {name}" tries at once.'
+        if certificate["source"] == "user":
+            advice = 'Replace it with "swarmlet certificate add".'
+        return Problem(severity, "certificate", certificate["id"], title, error, since, advice)
+
+    if not certificate["inUse"]:
+        return None
+    if not not_after:
+        is_late = certificate["hasFailed"] or now - certificate["created"] > ISSUE_SECONDS
+        return problem(CRITICAL, f"{name} has no certificate", certificate["created"]) if is_late else None
+    if now >= not_after:
+        return problem(CRITICAL, f"The certificate of {name} has expired", not_after)
+    if now >= certificate["expiringFrom"]:
+        title = f"The certificate of {name} expires on {datetime.fromtimestamp(not_after, UTC):%Y-%m-%d}"
+        return problem(WARNING, title, certificate["expiringFrom"])
+    return problem(WARNING, f"The certificate of {name} cannot be renewed", 0) if error else None
+
+
 def manager_problems(standing: Row, names: dict[str, str], covered: Collection[str]) -> Iterable[Problem]:
     """Problems of the group of managers; nodes in `covered` are reported elsewhere."""
     managers = standing["managers"]
@@ -258,5 +284,5 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
     """Worst first, and among equals the newest."""
-    order = {"majority": 0, "node": 1, "manager": 2, "disk": 3, "volume": 4, "service": 5}
+    order = {"majority": 0, "node": 1, "manager": 2, "disk": 3, "volume": 4, "service": 5, "certificate": 6}
     return sorted(problems, key=lambda p: (_SEVERITIES.index(p.severity), order[p.kind], -p.since, p.title))

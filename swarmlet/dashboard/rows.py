@@ -16,6 +16,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.volumes import volume_names
+from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.store.volumes import ignores_claims
 
 Row = dict[str, Any]
@@ -200,6 +201,20 @@ def claim_row(claim: pb.VolumeClaim) -> Row:
     }
 
 
+def certificate_row(certificate: pb.Certificate) -> Row:
+    return {
+        "id": certificate.id,
+        "name": certificate.spec.name,
+        "source": word_of(pb.CertificateSource, certificate.spec.source),
+        "created": seconds(certificate.created_at),
+        "inUse": not certificate.HasField("unused_since"),
+        "notAfter": certificate.issued.not_after.seconds,
+        "expiringFrom": expiring_from(certificate.issued).timestamp(),
+        "hasFailed": certificate.HasField("failure"),
+        "error": error_of(certificate),
+    }
+
+
 ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "node": node_row,
     "service": service_row,
@@ -208,5 +223,6 @@ ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "secret": file_row,
     "config": file_row,
     "volume_claim": claim_row,
+    "certificate": certificate_row,
 }
 """By the kinds of `control.watch`."""

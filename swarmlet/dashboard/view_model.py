@@ -160,6 +160,14 @@ class ViewModel:
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
         disks = filter(None, map(problems.disk_problem, nodes.values()))
+        certificates = (problems.certificate_problem(row, now) for row in self._rows["certificate"].values())
         return problems.sorted_problems(
-            [*managers, *down, *disks, *volumes, *self._service_problems.values()]
+            [
+                *managers,
+                *down,
+                *disks,
+                *volumes,
+                *filter(None, certificates),
+                *self._service_problems.values(),
+            ]
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from datetime import UTC, datetime
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -72,7 +72,7 @@ def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
     fields = {
         "email": given["acme_email"],
         "directory_url": ACME_DIRECTORIES.get(directory, directory),
-        "ca_cert": _read_pem([ca_cert], partial(_no_passphrase, ca_cert)).decode() if ca_cert else ca_cert,
+        "ca_cert": _read_root(ca_cert) if ca_cert else ca_cert,
         "resolver": given["acme_resolver"],
         "skip_check": None if check is None else check == "off",
     }
@@ -196,8 +196,12 @@ def _passphrase(path: str | None) -> bytes:
     return str(click.prompt("Passphrase of the key", hide_input=True, err=True)).encode()
 
 
-def _no_passphrase(path: str) -> bytes:
-    raise CliError(f"{path} has a private key: give a file with only the root certificate")
+def _read_root(path: str) -> str:
+    def refuse() -> NoReturn:
+        raise CliError(f"{path} has a private key: give a file with only the root certificate")
+
+    pem = _read_pem([path], refuse).decode()
+    return refuse() if "PRIVATE KEY" in pem else pem
 
 
 def _row(found: pb.Certificate) -> dict[str, Any]:

@@ -198,7 +198,7 @@ class _Issuer:
         try:
             issued = await self._outside.in_thread(sign_with_root, root, certificate.spec.name, self._now())
         except InvalidArgument as error:
-            raise OrderError(str(error)) from error
+            raise OrderRejected(str(error)) from error
         await self._store_issued(certificate, issued)
 
     async def _may_order(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> bool:

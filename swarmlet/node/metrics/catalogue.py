@@ -217,6 +217,19 @@ SERVICE_FAILURES = _counter(
     "Tasks that failed or were rejected by their node.",
     "service",
 )
+ROUTE_CERTIFICATE_STATE = _gauge(
+    "route_certificate_state",
+    Scope.LEADER,
+    "1 for each certificate that routes use, with its state: pending, failed, valid, expiring or expired.",
+    "name",
+    "state",
+)
+ROUTE_CERTIFICATE_EXPIRY = _gauge(
+    "route_certificate_expiry_timestamp_seconds", Scope.LEADER, "When that certificate expires.", "name"
+)
+ROUTE_CERTIFICATE_FAILING = _gauge(
+    "route_certificate_failing", Scope.LEADER, "1 while it cannot be issued or renewed.", "name"
+)
 SERVICE_UPDATE = _gauge(
     "service_update_state",
     Scope.LEADER,

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_desired, is_desired_up
+from swarmlet.ca.certificate_state import state_of
+from swarmlet.control.base import in_turns
 from swarmlet.control.resources.services import service_status
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.reconcile import ReconcileLoop
@@ -78,6 +81,7 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
         is_up = node.status.state == pb.NODE_STATE_READY
         samples.tell(c.NODE_UP, is_up, node.id, node.description.hostname)
     _collect_pending(samples, view)
+    await _collect_certificates(samples, view)
     pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
     for service in view.services:
         status, name = service_status(view, service), service.spec.name
@@ -93,6 +97,18 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
         if time.perf_counter() > pause_at:
             await asyncio.sleep(0)
             pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
+
+
+async def _collect_certificates(samples: Samples, view: Tables) -> None:
+    now = datetime.now(UTC)
+    async for certificate in in_turns(
+        [each for each in view.certificates if not each.HasField("unused_since")]
+    ):
+        state, name = state_of(certificate, now), certificate.spec.name
+        samples.tell(c.ROUTE_CERTIFICATE_STATE, 1, name, state.word)
+        samples.tell(c.ROUTE_CERTIFICATE_FAILING, bool(state.error), name)
+        if certificate.HasField("issued"):
+            samples.tell(c.ROUTE_CERTIFICATE_EXPIRY, certificate.issued.not_after.seconds, name)
 
 
 def _collect_pending(samples: Samples, view: Tables) -> None:

@@ -21,6 +21,7 @@ from swarmlet.node.metrics.exposition import exposition
 from swarmlet.node.metrics.managers import collect_cluster
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_node, a_service, a_task, make_store
+from tests.certificates import a_certificate
 from tests.unit.manager.dispatcher.fakes import leading
 
 RULES = Path(__file__).parents[3] / "packaging" / "monitoring" / "alerts.yml"
@@ -82,6 +83,19 @@ def a_swarm(*, running: int = 2, update: pb.UpdateState.ValueType = pb.UPDATE_ST
             ["SwarmletCertificateNearExpiry"],
             id="a certificate",
         ),
+        pytest.param((*a_swarm(), a_certificate(days_left=20)), {}, [], id="a route's certificate"),
+        pytest.param(
+            (*a_swarm(), a_certificate(days_left=20, unreachable="no address")),
+            {},
+            ["SwarmletRouteCertificateFailing shop.example.com"],
+            id="it is not renewed",
+        ),
+        pytest.param(
+            (*a_swarm(), a_certificate(days_left=10)),
+            {},
+            ["SwarmletRouteCertificateExpiring shop.example.com"],
+            id="it expires",
+        ),
         pytest.param(a_swarm(), {c.DISK_FREE: 5}, ["SwarmletDiskNearlyFull"], id="a full disk"),
         pytest.param(
             a_swarm(), {c.ENGINE_DISK_FREE: 5}, ["SwarmletEngineDiskNearlyFull"], id="a full engine"
@@ -106,7 +120,7 @@ async def test_the_alert_that_fires_says_what_is_wrong(
 def fires(sheet: Samples, alerts: list[str], file: Path) -> subprocess.CompletedProcess[str]:
     """Has promtool compare the alerts that fire, when it stays as the sheet says, with these."""
     series = [{"series": name, "values": f"{value}x{MINUTES}"} for name, value in series_of(sheet)]
-    about = 'label_join(ALERTS{alertstate="firing"}, "about", "", "hostname", "service")'
+    about = 'label_join(ALERTS{alertstate="firing"}, "about", "", "hostname", "service", "name")'
     expected = []
     for alert in alerts:
         name, _, subject = alert.partition(" ")

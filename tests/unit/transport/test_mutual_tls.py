@@ -8,6 +8,7 @@ import pkgutil
 import socket
 import ssl
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from importlib import import_module
 
 import grpc
@@ -18,6 +19,7 @@ from cryptography.hazmat.primitives import serialization
 import swarmlet.api.v1
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import MANAGER_NAME, split_certificates
+from swarmlet.ca.route_certificates import sign_with_root
 from swarmlet.transport.authorization import FOR_ALL_NODES, FOR_MANAGERS, Peer
 from swarmlet.transport.grpc_credentials import CHANNEL_OPTIONS, SERVER_OPTIONS, channel, server_credentials
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER, Cluster
@@ -161,6 +163,17 @@ async def test_certificate_for_another_cluster_of_the_same_ca_is_refused() -> No
 
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert text == "node m2 belongs to another swarm"
+
+
+async def test_certificate_of_a_route_passes_for_no_node() -> None:
+    issued = sign_with_root(CLUSTER.root, "*.swarm-manager", CLUSTER.now)
+    route = replace(SERVER, certificate_pem=issued.chain_pem.encode(), key_pem=issued.key_pem)
+
+    for server, client in ((SERVER, route), (route, CLUSTER.manager("m2"))):
+        async with serving(lambda server=server: server) as served, connected(served, client) as made:
+            code, _ = await refusal(made, RENEW)
+
+        assert (code, served.callers) == (grpc.StatusCode.UNAVAILABLE, [])
 
 
 def with_trust_in(identity: Identity, root_pem: bytes) -> grpc.ChannelCredentials:

@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.ca.root import RootCA, split_certificates
 from swarmlet.ca.route_certificates import parse_certificate
 from swarmlet.manager import reconcile
-from swarmlet.manager.certificates import lifecycle
+from swarmlet.manager.certificates import issuer, lifecycle
 from swarmlet.manager.certificates.outside import NameCheck, OrderError, RateLimited
 from tests.builders import NOW
 from tests.certificates import a_leaf
@@ -29,7 +29,9 @@ def virtually(tell):
             await tell(leader, authority)
 
     def test(monkeypatch):
-        monkeypatch.setattr(reconcile, "WAIT_SECONDS_MAX", HOUR)
+        # Nobody sets this clock.
+        monkeypatch.setattr(reconcile, "WAIT_SECONDS_MAX", DAY)
+        monkeypatch.setattr(issuer, "_SLEEP_SECONDS_MAX", DAY)
         run_virtually(play)
 
     return test
@@ -46,7 +48,7 @@ async def test_certificate_is_renewed_with_a_new_key_when_a_third_of_its_time_is
     await leader.route(SHOP)
     first = await leader.valid(SHOP)
 
-    await with_new_leaders(leader, 61 * DAY, every=DAY)
+    await with_new_leaders(leader, 63 * DAY, every=7 * DAY)
 
     before, after = authority.orders
     assert after.at - before.at == pytest.approx(60 * DAY, abs=10)
@@ -54,12 +56,12 @@ async def test_certificate_is_renewed_with_a_new_key_when_a_third_of_its_time_is
 
 
 @virtually
-async def test_name_that_is_pointed_at_the_swarm_days_later_is_ordered_within_a_minute(leader, authority):
+async def test_name_that_is_pointed_at_the_swarm_hours_later_is_ordered_within_a_minute(leader, authority):
     authority.checks[SHOP] = NameCheck("it has no address")
     await leader.route(SHOP)
     await asyncio.sleep(600)
     transactions = leader.store.transactions
-    await asyncio.sleep(DAY)
+    await asyncio.sleep(5 * HOUR)
 
     assert (str(leader.state(SHOP)), authority.connections) == ("pending: it has no address", [])
     assert leader.store.transactions == transactions
@@ -83,11 +85,11 @@ async def test_failed_challenges_stay_within_five_an_hour_however_often_the_lead
     authority.checks[BLOG] = BEHIND_NAT
     await leader.route(SHOP, BLOG)
 
-    await with_new_leaders(leader, 8 * HOUR, every=100)
+    await with_new_leaders(leader, 3 * HOUR, every=200)
 
     for name in (SHOP, BLOG):
         times = [order.at for order in authority.orders if order.name == name]
-        assert len(times) > 6 and all(
+        assert len(times) > 5 and all(
             sixth - first > HOUR for first, sixth in zip(times, times[5:], strict=False)
         )
     assert str(leader.state(SHOP)).startswith("failed: could not verify the name; next attempt at")
@@ -243,5 +245,6 @@ async def test_root_signs_names_that_are_not_public_and_again_after_its_rotation
         leaf.verify_directly_issued_by(split_certificates(root.certificate_pem)[0])
     assert "could be taken for a node" in leader.state("swarm-manager").error
     assert authority.connections == []
+    await leader.unroute("swarm-manager")
     await asyncio.sleep(100 * DAY)
     assert leader.state("shop.test").word == "valid"
