@@ -2421,7 +2421,7 @@ class ACMEConfig(_message.Message):
     directory_url: _builtins.str
     """Empty: Let's Encrypt."""
     ca_cert: _builtins.str
-    """PEM: what the directory's own HTTPS certificate is verified with; empty: the public roots."""
+    """PEM: what the directory's own HTTPS certificate is verified with, besides the host's roots."""
     resolver: _builtins.str
     """IP or IP:PORT of the name server that names are checked with; empty: the leader's own."""
     skip_check: _builtins.bool

@@ -11,13 +11,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from typing import Any
 from urllib.parse import urlsplit
 
-import josepy
 import requests
 from acme import challenges, client, crypto_util, errors, messages
+from josepy.errors import Error as JoseError
+from josepy.jwa import ES256
+from josepy.jwk import JWK
 from requests.adapters import HTTPAdapter
+from requests.utils import DEFAULT_CA_BUNDLE_PATH
 
 from swarmlet import __version__
 from swarmlet.api import pb
@@ -36,7 +40,7 @@ class AcmeSession:
 
     def __init__(self, settings: pb.ACMEConfig, account_key_pem: bytes) -> None:
         self._host = urlsplit(settings.directory_url).netloc
-        self._key = josepy.JWK.load(account_key_pem)
+        self._key = JWK.load(account_key_pem)
         self._network = _Network(self._key, settings.ca_cert)
         with self._explained(is_about_one_name=False):
             directory = client.ClientV2.get_directory(settings.directory_url, self._network)
@@ -145,7 +149,7 @@ class AcmeSession:
             raise OrderError(f"cannot reach {self._host}: {_cause(error)}") from error
         except (
             errors.Error,
-            josepy.Error,
+            JoseError,
             OSError,
             ValueError,
             LookupError,
@@ -178,8 +182,8 @@ class AcmeSession:
 class _Network(client.ClientNetwork):
     """Keeps the last response: the library's errors have neither its status nor its headers."""
 
-    def __init__(self, key: josepy.JWK, roots_pem: str) -> None:
-        super().__init__(key, alg=josepy.ES256, user_agent=f"swarmlet/{__version__}", timeout=TIMEOUT_SECONDS)
+    def __init__(self, key: JWK, roots_pem: str) -> None:
+        super().__init__(key, alg=ES256, user_agent=f"swarmlet/{__version__}", timeout=TIMEOUT_SECONDS)
         self.last_response: requests.Response | None = None
         self.session.hooks["response"].append(lambda response, **_: setattr(self, "last_response", response))
         self.session.mount("https://", _TrustingAdapter(roots_pem))
@@ -196,19 +200,31 @@ class _Network(client.ClientNetwork):
 
 
 class _TrustingAdapter(HTTPAdapter):
-    """Trusts the host's roots and some more; requests itself takes them only from a file."""
+    """requests itself takes roots only from a file, and reads it again for every connection."""
 
     def __init__(self, roots_pem: str) -> None:
         super().__init__()
-        self._context = ssl.create_default_context()
-        # Since Python 3.13 that refuses many private roots.
-        self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        if roots_pem:
-            self._context.load_verify_locations(cadata=roots_pem)
+        self._context = _tls_context(roots_pem)
 
     def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> Any:
-        host, pool = super().build_connection_pool_key_attributes(*args, **kwargs)
-        return host, {**pool, "ssl_context": self._context}
+        host, _ = super().build_connection_pool_key_attributes(*args, **kwargs)
+        return host, {"ssl_context": self._context, "cert_reqs": "CERT_REQUIRED"}
+
+    def cert_verify(self, *args: Any, **kwargs: Any) -> None:
+        """The context verifies."""
+
+
+@lru_cache(maxsize=1)
+def _tls_context(roots_pem: str) -> ssl.SSLContext:
+    """Trusts these roots and the host's; on a host without any, those that come with requests."""
+    context = ssl.create_default_context()
+    # Since Python 3.13 that refuses many private roots.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if not context.get_ca_certs():
+        context.load_verify_locations(DEFAULT_CA_BUNDLE_PATH)
+    if roots_pem:
+        context.load_verify_locations(cadata=roots_pem)
+    return context
 
 
 def _detail(error: object) -> str:

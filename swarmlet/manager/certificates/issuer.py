@@ -369,8 +369,9 @@ class _Issuer:
 
 
 def _new_account() -> pb.ACMEAccount:
-    import josepy
+    from josepy.b64 import b64encode
+    from josepy.jwk import JWK
 
     key_pem, _ = new_key_and_csr()
-    thumbprint = josepy.b64encode(josepy.JWK.load(key_pem).thumbprint())
+    thumbprint = b64encode(JWK.load(key_pem).thumbprint())
     return pb.ACMEAccount(key_pem=key_pem, thumbprint=thumbprint.decode())

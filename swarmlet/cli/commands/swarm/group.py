@@ -117,7 +117,7 @@ def init(
         default_addr_pool=[p.strip() for text in given["default_addr_pool"] for p in text.split(",")],
         subnet_size=given["default_addr_pool_mask_length"],
         data_path_port=given["data_path_port"],
-        acme=acme_changes(given) or None,
+        acme=pb.ACMEConfig(**acme_changes(given)),
     )
     client = options.connect()
     response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
