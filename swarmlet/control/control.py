@@ -27,6 +27,7 @@ from swarmlet.control.resources.access import AccessTokens
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
+from swarmlet.control.resources.previews import Previews
 from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.route_certificates import RouteCertificates
 from swarmlet.control.resources.routes import Routes
@@ -43,6 +44,7 @@ class Control(
     Clusters,
     AccessTokens,
     Nodes,
+    Previews,
     Services,
     Revisions,
     Webhooks,

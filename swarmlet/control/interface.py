@@ -162,6 +162,7 @@ class ControlInterface:
     create_service = _write(pb.CreateServiceRequest, pb.CreateServiceResponse)
     update_service = _write(pb.UpdateServiceRequest, pb.UpdateServiceResponse)
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
+    preview_services = _read(pb.PreviewServicesRequest, pb.PreviewServicesResponse)
     list_revisions = _read(pb.ListRevisionsRequest, pb.ListRevisionsResponse)
 
     create_webhook = _write(pb.CreateWebhookRequest, pb.CreateWebhookResponse)

@@ -18,13 +18,16 @@ from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
-from swarmlet.dashboard.diff import difference
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
+from swarmlet.dashboard.rows import Row
 from swarmlet.dashboard.worker import Worker
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import plan_edit
 from swarmlet.stack.plan import Plan
-from swarmlet.stack.state import read_state
+from swarmlet.stack.preview import Change, preview_plan
+from swarmlet.stack.report import headline, shown_settings, tasks_in_words, unplaced_in_words
+from swarmlet.stack.state import State, read_state
+from swarmlet.util.diff import difference
 
 FILE_LENGTH_MAX: Final = 1_000_000
 
@@ -53,22 +56,24 @@ async def preview(request: web.Request) -> web.Response:
     access = await access_of(request)
     require_operator(access)
     body, parts = await body_of(request, access), request.app[PARTS]
-    plan = await _plan(body, parts.node, parts.worker)
+    plan, state, warnings = await _plan(body, parts.node, parts.worker)
+    found = await preview_plan(partial(send_request, parts.node.control()), plan, state)
     lines = await parts.worker.run(difference, body.get("base", ""), body.get("file", ""))
-    return web.json_response({"changes": _in_words(plan), "difference": lines})
+    return web.json_response(
+        {
+            "changes": [headline(change) for change in found.changes],
+            "plan": [_change_row(change) for change in found.changes],
+            "warnings": [*warnings, *found.warnings],
+            "difference": lines,
+        }
+    )
 
 
 async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, worker: Worker) -> list[str]:
     """Returns warnings. Raises SwarmletError: before any change, unless a dependency does not come up."""
-    plan = await _plan(body, node, worker)
+    plan, _, warnings = await _plan(body, node, worker)
     async with PageProgress(control, plan.stack.name) as progress:
-        for change in plan.services:
-            template, current = change.spec.task_template, change.current
-            if (
-                current is None
-                or template.container_spec.image != current.spec.task_template.container_spec.image
-            ):
-                progress.warnings += await pin_image(node, template, current)
+        progress.warnings += warnings
         deployment = Deployment(plan, partial(send_request, control), progress, is_edit=True)
         await deployment.run()
     if deployment.refused:
@@ -76,8 +81,11 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     return progress.warnings
 
 
-async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> Plan:
-    """For operators only. `file` is what `base` was changed to. Raises SwarmletError with all errors."""
+async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Plan, State, list[str]]:
+    """The plan with pinned images, the state that it is for, and warnings about the images.
+
+    For operators only. `file` is what `base` was changed to. Raises SwarmletError with all errors.
+    """
     name = text_in(body, "id")
     base, edited = (text_in(body, key, length_max=FILE_LENGTH_MAX) for key in ("base", "file"))
     project = await worker.run(_project, edited)
@@ -85,7 +93,16 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> Plan:
     before = await worker.run(lambda: convert(_project(base), name))
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
     state = await read_state(partial(send_request, node.control()), after)
-    return await worker.run(plan_edit, before, after, project, state)
+    plan = await worker.run(plan_edit, before, after, project, state)
+    warnings = []
+    for change in plan.services:
+        template, current = change.spec.task_template, change.current
+        if (
+            current is None
+            or template.container_spec.image != current.spec.task_template.container_spec.image
+        ):
+            warnings += await pin_image(node, template, current)
+    return plan, state, warnings
 
 
 def _project(text: str) -> Project:
@@ -99,21 +116,16 @@ def _no_file(path: Path) -> NoReturn:
     raise PermissionError(1, "files cannot be read from a page; write the file's content under `content`")
 
 
-def _in_words(plan: Plan) -> list[str]:
-    """The changes, for the user to confirm."""
-    services = []
-    for change in plan.services:
-        needs = [f"{plan.stack.name}_{need}" for need in change.needs]
-        once = f", once {' and '.join(needs)} {'is' if len(needs) == 1 else 'are'} up" if needs else ""
-        services.append(
-            f"{'create' if change.current is None else 'update'} service {change.spec.name}{once}"
-        )
-    return [
-        *(f"create network {spec.name}" for spec in plan.networks),
-        *(
-            f"store {each.kind} {each.spec.name}, and update the services that use it"
-            for each in plan.payloads
-        ),
-        *sorted(services),
-        *(f"remove service {service.spec.name}" for service in plan.removed),
-    ]
+def _change_row(change: Change) -> Row:
+    return {
+        "action": change.action,
+        "title": headline(change),
+        "settings": [
+            {"path": each.path}
+            if each.is_hidden
+            else {"path": each.path, "old": each.text_of(each.old), "new": each.text_of(each.new)}
+            for each in shown_settings(change)
+        ],
+        "tasks": tasks_in_words(change),
+        "unplaced": list(unplaced_in_words(change)),
+    }

@@ -50,6 +50,7 @@ from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
+from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
@@ -151,6 +152,7 @@ class Manager:
             log_source=self._broker,
             report_source=self._reports,
             agents=self._calls,
+            try_placement=try_placement,
             cert_expiry_min=config.cert_expiry_min,
         )
         self._to_leader: tuple[tuple[str, str, Identity], grpc.aio.Channel] | None = None

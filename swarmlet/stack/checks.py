@@ -54,6 +54,23 @@ def check(
     return keys, [*problems, *taken]
 
 
+def checked_update(
+    state: State, current: pb.Service, requested: pb.ServiceSpec, *, is_rollback: bool = False
+) -> pb.ServiceSpec:
+    """The spec that the update of one service would store. Raises what the cluster would refuse it with."""
+    view = _copy(state)
+    if is_rollback:
+        spec = deepcopy(requested)
+        resolve_networks(view, spec)
+        check_allowed(view, spec)
+    else:
+        _check_service(view, requested, current)
+        spec = updated_spec(view, current, requested)
+    if spec.endpoint_spec != current.spec.endpoint_spec:
+        check_ports(view, spec, service_id=current.id)
+    return spec
+
+
 def _copy(state: State) -> Tables:
     view = Tables()
     view.clusters.put(state.cluster)

@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.api.routes.spec import route_name
 from swarmlet.stack.edit import merged
-from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
+from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, is_paused, keep_scale
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.state import Cluster
 
@@ -138,7 +138,7 @@ class Deployment:
         else:
             self._progress.report(f"Updating service {spec.name} (id: {service.id})")
             # An update without changes still resumes a paused one, or stores new credentials.
-            if is_changed or _is_paused(service) or spec.task_template.container_spec.pull_auth:
+            if is_changed or is_paused(service) or spec.task_template.container_spec.pull_auth:
                 with _failing_to(f"update service {spec.name}"):
                     response = await self._update(spec, service)
                 service, warnings = response.service, response.warnings
@@ -216,7 +216,3 @@ def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:
             postponed[first] = [need for need in postponed[first] if need not in cycle]
         else:
             return
-
-
-def _is_paused(service: pb.Service) -> bool:
-    return service.update_status.state in (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)

@@ -67,13 +67,19 @@ class ServiceChange:
     """The keys of the services that have to be up before this one is created or changed."""
 
     @property
+    def requested(self) -> pb.ServiceSpec:
+        """A copy of the spec, with the cluster's defaults."""
+        spec = deepcopy(self.spec)
+        fill_defaults(spec)
+        return spec
+
+    @property
     def is_changed(self) -> bool:
         """Whether more than credentials would change."""
         if self.current is None:
             return True
-        requested = deepcopy(self.spec)
+        requested = self.requested
         requested.task_template.container_spec.ClearField("pull_auth")
-        fill_defaults(requested)
         return requested != self.current.spec
 
 
@@ -126,6 +132,11 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
         ids=ids,
         warnings=[*_kept_networks(stack, state)],
     )
+
+
+def is_paused(service: pb.Service) -> bool:
+    """Whether an update without changes would resume its rollout."""
+    return service.update_status.state in (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:

@@ -76,6 +76,21 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
     )
 
 
+async def read_service_state(cluster: Cluster, current: pb.Service, spec: pb.ServiceSpec) -> State:
+    """For the update of one service; without secrets and configs. Raises SwarmletError."""
+    others = (await cluster("list_services")).services if _needs_more(spec, current) else ()
+    return State(
+        services={current.spec.name: current},
+        networks=_by_name((await cluster("list_networks")).networks),
+        secrets={},
+        configs={},
+        same_secrets=set(),
+        cluster=(await cluster("get_cluster")).cluster,
+        other_services=[service for service in others if service.id != current.id],
+        nodes=(await cluster("list_nodes")).nodes,
+    )
+
+
 def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
     return current is None or (
         bool(spec.endpoint_spec.ports or spec.endpoint_spec.routes)

@@ -32,6 +32,7 @@ from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
+from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.node.manager import Manager
 from swarmlet.node.membership import MembershipReconciler
 from swarmlet.raft.directory import RaftFiles
@@ -233,6 +234,7 @@ class SimManager(Manager):
             log_source=self._broker,
             report_source=ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng),
             agents=self._calls,
+            try_placement=try_placement,
             token_rng=rng,
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)

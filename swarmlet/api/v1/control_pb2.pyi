@@ -663,6 +663,119 @@ class RemoveServiceResponse(_message.Message):
 Global___RemoveServiceResponse: _TypeAlias = RemoveServiceResponse  # noqa: Y015
 
 @_typing.final
+class PreviewServicesRequest(_message.Message):
+    """What would happen if these services were created or updated. Nothing is changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPECS_FIELD_NUMBER: _builtins.int
+    REMOVED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
+        """A name that a service has means that service."""
+
+    @_builtins.property
+    def removed_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.NetworkSpec]:
+        """Those that would be created first; the specs refer to them by name."""
+
+    def __init__(
+        self,
+        *,
+        specs: _abc.Iterable[_specs_pb2.ServiceSpec] | None = ...,
+        removed_service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        networks: _abc.Iterable[_specs_pb2.NetworkSpec] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "removed_service_ids", b"removed_service_ids", "specs", b"specs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewServicesRequest: _TypeAlias = PreviewServicesRequest  # noqa: Y015
+
+@_typing.final
+class UnplacedTasks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    tasks: _builtins.int
+    """0: a global service that no node is eligible for."""
+    reason: _builtins.str
+    """What `service ps` would show."""
+    def __init__(
+        self,
+        *,
+        tasks: _builtins.int = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnplacedTasks: _TypeAlias = UnplacedTasks  # noqa: Y015
+
+@_typing.final
+class ServicePreview(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    IS_TRIED_FIELD_NUMBER: _builtins.int
+    UNPLACED_FIELD_NUMBER: _builtins.int
+    HAS_NEW_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    is_tried: _builtins.bool
+    """Whether the scheduler has tried to place its tasks: not if there are too many."""
+    has_new_credentials: _builtins.bool
+    """Whether the spec has other registry credentials than the service."""
+    @_builtins.property
+    def unplaced(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnplacedTasks]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        is_tried: _builtins.bool = ...,
+        unplaced: _abc.Iterable[Global___UnplacedTasks] | None = ...,
+        has_new_credentials: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_new_credentials", b"has_new_credentials", "is_tried", b"is_tried", "name", b"name", "unplaced", b"unplaced", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServicePreview: _TypeAlias = ServicePreview  # noqa: Y015
+
+@_typing.final
+class PreviewServicesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServicePreview]: ...
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[Global___ServicePreview] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewServicesResponse: _TypeAlias = PreviewServicesResponse  # noqa: Y015
+
+@_typing.final
 class ListRevisionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -54,6 +54,15 @@ export function Stack({ name, part }) {
     ]} />`;
 }
 
+/** One change of a plan, as `stack deploy --dry-run` tells it. */
+function Planned({ action, title, settings, tasks, unplaced }) {
+  const values = (each) =>
+    "new" in each ? html`${action !== "create" && html`<del>${each.old}</del> → `}<ins>${each.new}</ins>` : "changed (not shown)";
+  return html`<li class=${action}><div class="heading"><strong>${title}</strong><small>${tasks}</small></div>
+    ${settings.length > 0 && html`<dl>${settings.map((each) => html`<dt>${each.path}</dt><dd>${values(each)}</dd>`)}</dl>`}
+    ${unplaced.map((text) => html`<p><${State} is="warn"><span>${text}</span><//></p>`)}</li>`;
+}
+
 /** The stack as a Compose file; what is changed in it is shown before it is done. */
 function Editor({ name }) {
   const [base, setBase] = useState(null);
@@ -86,7 +95,8 @@ function Editor({ name }) {
     ${error && html`<p class="refused boxed" role="alert">${error}</p>`}
     ${plan
       ? html`<section aria-label="Difference">
-          ${plan.changes.length ? html`<p>This will</p><ul>${plan.changes.map((each) => html`<li>${each}</li>`)}</ul>` : html`<p class="empty">This changes nothing that runs.</p>`}
+          ${plan.changes.length ? html`<p>This will</p><ul class="plan">${plan.plan.map(Planned)}</ul>` : html`<p class="empty">This changes nothing that runs.</p>`}
+          ${plan.warnings.map((text) => html`<p class="note">${text}</p>`)}
           <pre class="diff" tabindex="0">${plan.difference.map((text) => html`<${kinds[text[0]] ?? "span"}>${`${text}\n`}<//>`)}</pre>
           <${Command} line=${commandLine("stack", "deploy", "--prune", "-c", `${name}.yml`, name)} />
           <div class="actions"><button onClick=${() => setPlan(null)}>Back to the file</button>

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from swarmlet.cli.commands.service.flags import (
     flag_names,
     update_flags,
 )
+from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags, show_preview
 from swarmlet.cli.errors import CliError, fail_with, for_each
 from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
@@ -28,6 +29,7 @@ from swarmlet.cli.wait.timeout import wait_timeout_flag
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
     from swarmlet.registry.pinning import PinnedImage
+    from swarmlet.stack.preview import Preview
 
 _complete = names("services")
 
@@ -117,10 +119,12 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 
 @click.command("update", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete, help=UPDATE_HELP)
 @update_flags
+@dry_run_flags
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, removed_in_vain
 
+    check_dry_run_flags(given)
     if given["rollback"] and changed_beside_rollback(given):
         raise CliError("other flags may not be combined with --rollback")
 
@@ -153,6 +157,11 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         credentials = _credentials(image, given)
         pinned = resolve(client, {image: credentials}, send_request=not given["no_resolve_image"])[image]
         warnings = warnings_of([pinned])
+    if given["dry_run"]:
+        preview = _preview(client, args[0], None if given["rollback"] else edit)
+        preview.warnings[:0] = (*warnings, *sorted(in_vain))
+        show_preview(preview, given)
+        return
     if given["rollback"]:
         response = client.update(pb.Service, args[0], rollback="previous")
     else:
@@ -220,6 +229,21 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
         if found.spec.mode.WhichOneof("mode") == "replicated"
     )
     print_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
+
+
+def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:
+    """Of the update that `edit` makes; without one, of a rollback."""
+    from copy import deepcopy
+
+    from swarmlet.cli.stack_client import cluster_of, result_of
+    from swarmlet.stack.preview import preview_rollback, preview_update
+
+    current = client.get(pb.Service, reference)
+    if edit is None:
+        return result_of(preview_rollback(cluster_of(client), current))
+    edited = deepcopy(current)
+    edit(edited)
+    return result_of(preview_update(cluster_of(client), current, edited.spec))
 
 
 def _credentials(image: str, given: Mapping[str, Any]) -> bytes:

@@ -357,8 +357,8 @@ def _option(declaration: str, kind: str, help_text: str, *, many: bool = False) 
 def _decorate(function: Decorated, options: list[click.Option]) -> Decorated:
     options += [BoolFlag(declaration.split(), help=help_text) for declaration, help_text in _SWITCHES]
     options += [_option(d, kind, help_text, many=True) for d, kind, help_text in _REPEATED_IN_BOTH]
+    options += getattr(function, "__click_params__", [])
     options.sort(key=lambda option: max(option.opts, key=len))
-    params = getattr(function, "__click_params__", [])
     # Click reads this list from its end.
-    function.__click_params__ = [*params, *reversed(options)]  # type: ignore[attr-defined]
+    function.__click_params__ = options[::-1]  # type: ignore[attr-defined]
     return function

@@ -36,7 +36,7 @@ from swarmlet.cli.output.tasks import host_port
 from swarmlet.cli.requests import set_given
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
-_MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout")
+_MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
 
 
 def changed_beside_rollback(given: Given) -> bool:

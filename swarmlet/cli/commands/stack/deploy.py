@@ -2,74 +2,53 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Set
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Mapping, Set
+from typing import Any
 
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.errors import from_code
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
-from swarmlet.cli.errors import DaemonError
+from swarmlet.cli.dry_run import show_preview
 from swarmlet.cli.images import put_images
 from swarmlet.cli.output.screen import display_for
+from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.plan import make_plan
-from swarmlet.stack.state import Cluster, read_state
+from swarmlet.stack.preview import preview_plan
+from swarmlet.stack.state import read_state
 
 RESOLUTIONS = ("always", "changed", "never")
-
-T = TypeVar("T")
 
 
 def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None:
     """`given` are the command's flags. Raises SwarmletError, and CliError for services that do not run."""
-    cluster = _cluster(client)
-    state = _result(read_state(cluster, stack))
+    cluster = cluster_of(client)
+    state = result_of(read_state(cluster, stack))
     unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
     plan = make_plan(stack, state, remove=unwanted if given["prune"] else (), force=given["force"])
     put_images(client, [change.spec for change in plan.services], state.services, given)
+    if given["dry_run"]:
+        show_preview(result_of(preview_plan(cluster, plan, state)), given)
+        return
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
         progress = _Terminal(client, stack.name, waiting, given)
         deployment = Deployment(plan, cluster, progress)
         try:
-            _result(deployment.run())
+            result_of(deployment.run())
             if not given["detach"]:
-                _result(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
+                result_of(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
         except KeyboardInterrupt:
             if left := [change.spec.name for change in deployment.pending.values()]:
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
     waiting.conclude(deployment.refused.values())
-
-
-def _result(work: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a command has no event loop")
-
-
-def _cluster(client: Client) -> Cluster:
-    async def call(operation: str, /, **fields: Any) -> Any:
-        name = operation.title().replace("_", "")
-        way: Callable[..., Any] = client.read if operation.startswith(("get_", "list_")) else client.write
-        try:
-            return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
-        except DaemonError as error:
-            # The codes of ttRPC have the names of gRPC's.
-            raise from_code(cast(Any, error.code), str(error)) from None
-
-    return call
 
 
 class _Terminal:

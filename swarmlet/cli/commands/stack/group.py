@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.cli import pb
+from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag, names, words
@@ -64,6 +65,7 @@ def stack() -> None:
 @stack.command("deploy", aliases=("up",), usage="[OPTIONS] STACK", completes=_complete, help=DEPLOY_HELP)
 @_FILES
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
+@dry_run_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the stack")
 @BoolFlag.option("--prune", help="Prune services that are no longer referenced")
 @quiet_flag
@@ -87,6 +89,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     from swarmlet.compose.validation import validate
     from swarmlet.control.validation.service_spec import validate_name
 
+    check_dry_run_flags(given)
     name = _stack_name(args[0])
     if given["resolve_image"] not in RESOLUTIONS:
         raise CliError(f"Invalid option {given['resolve_image']} for flag --resolve-image")

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from swarmlet.dashboard.diff import difference
+from swarmlet.util.diff import difference
 
 LINES = [f"line {number}" for number in range(20)]
 

@@ -1,0 +1,50 @@
+"""`--dry-run` of `stack deploy` and `service update`: its flags, its output and its exit status."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag
+from swarmlet.cli.framework.flags import together
+
+if TYPE_CHECKING:
+    from swarmlet.stack.preview import Preview
+
+CHANGED = 2
+"""The exit status with `--exit-code`; 1 is an error."""
+
+dry_run_flags = together(
+    BoolFlag.option("--dry-run", help="Show what would change, and change nothing"),
+    BoolFlag.option("--exit-code", help=f"With --dry-run: exit with {CHANGED} if anything would change"),
+    click.option("--format", "template", metavar="string", help="With --dry-run: 'json' or a Go template"),
+)
+
+
+def check_dry_run_flags(given: Mapping[str, Any]) -> None:
+    """Raises CliError: who gives these flags does not expect a change."""
+    for flag, key in (("--exit-code", "exit_code"), ("--format", "template")):
+        if given[key] not in (None, False) and not given["dry_run"]:
+            raise CliError(f"{flag} can only be used with --dry-run")
+
+
+def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
+    from swarmlet.cli.output.format_template import Template, to_json
+    from swarmlet.cli.output.formatting import echo_rendered
+    from swarmlet.cli.output.terminal import one_line
+    from swarmlet.cli.requests import warn
+    from swarmlet.stack.report import as_json, as_text
+
+    template = given["template"]
+    if template == "json":
+        click.echo(to_json(as_json(preview)))
+    elif template:
+        echo_rendered(Template(template).render(as_json(preview)), template)
+    else:
+        click.echo("\n".join(one_line(line.expandtabs(4)) for line in as_text(preview)))
+    warn(preview.warnings)
+    if given["exit_code"] and preview.changes:
+        raise click.exceptions.Exit(CHANGED)

@@ -1,0 +1,41 @@
+"""Lets commands call `swarmlet.stack`, whose functions are coroutines, over the daemon's socket."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from swarmlet.api import pb
+from swarmlet.api.errors import from_code
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import DaemonError
+
+if TYPE_CHECKING:
+    from swarmlet.stack.state import Cluster
+
+_READS = ("get_", "list_", "preview_")
+
+T = TypeVar("T")
+
+
+def result_of(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a command has no event loop")
+
+
+def cluster_of(client: Client) -> Cluster:
+    async def call(operation: str, /, **fields: Any) -> Any:
+        name = operation.title().replace("_", "")
+        way: Callable[..., Any] = client.read if operation.startswith(_READS) else client.write
+        try:
+            return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
+        except DaemonError as error:
+            # The codes of ttRPC have the names of gRPC's.
+            raise from_code(cast(Any, error.code), str(error)) from None
+
+    return call

@@ -1,0 +1,46 @@
+"""What only a manager can tell about specs that are not stored yet. Nothing is changed."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.control.resources.services import Services
+from swarmlet.control.resources.volumes import check_volumes_stay
+from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.store.tables import Tables
+
+PlacementTrial = Callable[
+    [Tables, pb.PreviewServicesRequest, datetime], Awaitable[Mapping[str, Sequence[pb.UnplacedTasks]]]
+]
+"""The scheduler's: by the names of the services that it has tried, the tasks that found no node."""
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class Previews(Services):
+    try_placement: PlacementTrial
+
+    async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
+        """Raises InvalidArgument, and FailedPrecondition while a volume of a service is being moved."""
+        response = pb.PreviewServicesResponse()
+        for spec in request.specs:
+            fill_defaults(spec)
+            found = response.services.add(name=spec.name)
+            current = self.store.view.services.by_name(spec.name)
+            if current is not None:
+                container = spec.task_template.container_spec
+                stored = current.spec.task_template.container_spec.pull_auth
+                container.pull_auth = container.pull_auth or stored
+                found.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
+                check_volumes_stay(self.store.view, current, spec)
+            if current is None or spec not in (current.spec, current.previous_spec):
+                validate_service_spec(spec)
+            found.warnings.extend(self._warnings(spec, None if current is None else current.spec))
+        unplaced = await self.try_placement(self.store.view, request, self.now())
+        for found in response.services:
+            found.is_tried = found.name in unplaced
+            found.unplaced.extend(unplaced.get(found.name, ()))
+        return response

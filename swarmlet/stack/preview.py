@@ -1,0 +1,267 @@
+"""What carrying out a plan would do: objects and their settings, tasks, and tasks that would find no node.
+
+For dry runs and the dashboard. It only reads, and never has the data of a secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.wire import TOO_OLD
+from swarmlet.control.difference import Difference, differences
+from swarmlet.stack.checks import checked_update
+from swarmlet.stack.plan import PayloadChange, Plan, is_paused
+from swarmlet.stack.state import Cluster, State, read_service_state
+from swarmlet.stack.tasks import TaskChanges, task_changes
+from swarmlet.util.diff import difference
+
+CREATE, UPDATE, RESUME, REMOVE = "create", "update", "resume", "remove"
+NEW_VERSION: Final = "(new version)"
+"""Stands for the id of a secret or config that does not exist yet."""
+_DIFF_BYTES_MAX: Final = 64 * 1024
+"""Of a config whose changed lines are shown."""
+_SECRET_LENGTH_MIN: Final = 4
+"""Shorter data is part of too many values by chance."""
+_CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
+
+
+@dataclass
+class Change:
+    action: str
+    kind: str
+    """One of "network", "secret", "config" and "service"."""
+    name: str
+    settings: list[Difference] = field(default_factory=list)
+    """Of a new object: all that it has."""
+    lines: list[str] = field(default_factory=list)
+    """The difference of a config's text, as in `diff -u`."""
+    after: Sequence[str] = ()
+    """The services that have to be up first."""
+    tasks: TaskChanges | None = None
+    unplaced: Sequence[pb.UnplacedTasks] | None = ()
+    """None if that is not known."""
+
+
+@dataclass
+class Preview:
+    changes: list[Change]
+    warnings: list[str]
+
+
+@dataclass(frozen=True)
+class _Target:
+    """A service as it is, and its spec as it would be stored; None if there is none."""
+
+    current: pb.Service | None
+    spec: pb.ServiceSpec | None
+    is_written: bool = True
+    """Whether it gets an update even if nothing differs, which resumes a paused one."""
+    after: Sequence[str] = ()
+
+
+async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
+    """Call it once the images are pinned. Raises SwarmletError."""
+    targets = [_Target(service, None) for service in plan.removed]
+    for change in plan.services:
+        after = [f"{plan.stack.name}_{need}" for need in change.needs]
+        targets.append(_Target(change.current, change.requested, after=after))
+    if any(payload.current is not None for payload in plan.payloads):
+        planned = {target.current.id for target in targets if target.current is not None}
+        others = [s for s in (await cluster("list_services")).services if s.id not in planned]
+        targets += _other_users(others, plan.payloads)
+    preview = await _of_services(cluster, targets, state, plan.networks)
+    preview.changes[:0] = [
+        *(Change(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),
+        *map(_of_payload, plan.payloads),
+    ]
+    preview.warnings[:0] = plan.warnings
+    _hide_secrets(preview.changes, plan.stack.secrets)
+    return preview
+
+
+async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.ServiceSpec) -> Preview:
+    """Raises SwarmletError, also for what the update would be refused with."""
+    state = await read_service_state(cluster, current, requested)
+    return await _of_services(cluster, [_Target(current, checked_update(state, current, requested))], state)
+
+
+async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
+    """Raises SwarmletError."""
+    if not current.HasField("previous_spec"):
+        raise FailedPrecondition(f"service {current.id} does not have a previous spec")
+    state = await read_service_state(cluster, current, current.previous_spec)
+    spec = checked_update(state, current, current.previous_spec, is_rollback=True)
+    return await _of_services(cluster, [_Target(current, spec)], state)
+
+
+# ---- secrets and configs
+
+
+def _of_payload(payload: PayloadChange) -> Change:
+    spec, current = payload.spec, payload.current
+    if current is None:
+        settings = [each for each in differences(None, spec) if not each.is_hidden]
+        return Change(CREATE, payload.kind, spec.name, settings)
+    before = deepcopy(current.spec)
+    if not payload.has_new_data:
+        # No read returns the data of a secret.
+        before.data = spec.data
+    change = Change(UPDATE, payload.kind, spec.name, differences(before, spec))
+    if current.changed_outside_stack:
+        change.settings.append(Difference("ChangedOutsideStack", old=True, new=False))
+    if payload.kind == "config" and (lines := _changed_lines(before.data, spec.data)):
+        change.lines, change.settings = lines, [each for each in change.settings if each.path != "Data"]
+    return change
+
+
+def _changed_lines(before: bytes, after: bytes) -> list[str]:
+    """Empty unless both are texts of moderate size."""
+    if max(len(before), len(after)) > _DIFF_BYTES_MAX:
+        return []
+    try:
+        return difference(before.decode(), after.decode())
+    except UnicodeDecodeError:
+        return []
+
+
+def _other_users(services: Iterable[pb.Service], payloads: Sequence[PayloadChange]) -> Iterator[_Target]:
+    """Services that the plan does not name: the cluster updates them to the latest data."""
+    latest = {
+        (payload.kind, payload.spec.name): payload.spec.name if payload.is_new_version else payload.current.id
+        for payload in payloads
+        if payload.current is not None
+    }
+    for service in services:
+        spec = deepcopy(service.spec)
+        container = spec.task_template.container_spec
+        for secret in container.secrets:
+            secret.secret_id = latest.get(("secret", secret.secret_name), secret.secret_id)
+        for config in container.configs:
+            config.config_id = latest.get(("config", config.config_name), config.config_id)
+        if spec != service.spec:
+            yield _Target(service, spec, is_written=False)
+
+
+def _hide_secrets(changes: Iterable[Change], secrets: Iterable[pb.SecretSpec]) -> None:
+    """One variable of a file may fill both a secret and a setting."""
+    texts = [spec.data.decode(errors="replace").strip() for spec in secrets]
+    texts = [text for text in texts if len(text) >= _SECRET_LENGTH_MIN]
+
+    def has_secret(value: Any) -> bool:
+        if isinstance(value, str):
+            return any(text in value for text in texts)
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+        return any(map(has_secret, items))
+
+    for change in changes if texts else ():
+        change.settings = [
+            replace(each, old=None, new=None, is_hidden=True) if has_secret([each.old, each.new]) else each
+            for each in change.settings
+        ]
+        if has_secret("\n".join(line[1:] for line in change.lines if line[0] != "-")) or has_secret(
+            "\n".join(line[1:] for line in change.lines if line[0] != "+")
+        ):
+            change.lines = []
+            change.settings.append(Difference("Data", is_hidden=True))
+
+
+# ---- services
+
+
+async def _of_services(
+    cluster: Cluster, targets: Sequence[_Target], state: State, networks: Sequence[pb.NetworkSpec] = ()
+) -> Preview:
+    names = {network.id: name for name, network in state.networks.items()}
+    found = [(target, _of_service(target, names)) for target in targets]
+    # Only a manager can compare credentials.
+    found = [(target, change) for target, change in found if change.action or _credentials(target.spec)]
+    if not found:
+        return Preview([], [])
+    responses, warnings = await _ask_manager(cluster, [target for target, _ in found], networks)
+    for target, change in found:
+        if target.spec is None:
+            continue
+        response = responses.get(change.name)
+        change.unplaced = response.unplaced if response is not None and response.is_tried else None
+        has_new_credentials = response is None or response.has_new_credentials
+        if target.current is not None and _credentials(target.spec) and has_new_credentials:
+            change.action = UPDATE
+            change.settings.append(_CREDENTIALS)
+        if change.action and response is not None:
+            warnings += response.warnings
+    found = [(target, change) for target, change in found if change.action]
+    await _add_tasks(cluster, found, state)
+    return Preview([change for _, change in found], list(dict.fromkeys(warnings)))
+
+
+def _of_service(target: _Target, network_names: Mapping[str, str]) -> Change:
+    """Without an action if nothing happens to the service."""
+    current, spec = target.current, target.spec
+    if spec is None:
+        assert current is not None
+        return Change(REMOVE, "service", current.spec.name)
+    before = None if current is None else _readable(current.spec, network_names)
+    settings = differences(before, _readable(spec, network_names))
+    if current is None or settings:
+        return Change(
+            CREATE if current is None else UPDATE, "service", spec.name, settings, after=target.after
+        )
+    return Change(RESUME if target.is_written and is_paused(current) else "", "service", spec.name)
+
+
+def _readable(stored: pb.ServiceSpec, network_names: Mapping[str, str]) -> pb.ServiceSpec:
+    spec = deepcopy(stored)
+    for attachment in spec.task_template.networks:
+        attachment.target = network_names.get(attachment.target, attachment.target)
+    container = spec.task_template.container_spec
+    container.ClearField("pull_auth")
+    for secret in container.secrets:
+        secret.secret_id = NEW_VERSION if secret.secret_id == secret.secret_name else secret.secret_id
+    for config in container.configs:
+        config.config_id = NEW_VERSION if config.config_id == config.config_name else config.config_id
+    return spec
+
+
+def _credentials(spec: pb.ServiceSpec | None) -> bytes:
+    return b"" if spec is None else spec.task_template.container_spec.pull_auth
+
+
+async def _ask_manager(
+    cluster: Cluster, targets: Sequence[_Target], networks: Sequence[pb.NetworkSpec]
+) -> tuple[dict[str, pb.ServicePreview], list[str]]:
+    """What only a manager knows, by the names of services; and warnings about what it cannot tell."""
+    specs = [target.spec for target in targets if target.spec is not None]
+    if not specs:
+        return {}, []
+    removed = [target.current.id for target in targets if target.spec is None and target.current is not None]
+    try:
+        response = await cluster(
+            "preview_services", specs=specs, removed_service_ids=removed, networks=networks
+        )
+    except FailedPrecondition as error:
+        if not error.message.endswith(TOO_OLD):
+            raise
+        return {}, ["it is unknown whether all tasks would find a node: this manager runs an older version"]
+    return {each.name: each for each in response.services}, [
+        f"it is unknown whether the tasks of {each.name} would find a node: there are too many to try"
+        for each in response.services
+        if not each.is_tried
+    ]
+
+
+async def _add_tasks(cluster: Cluster, found: Sequence[tuple[_Target, Change]], state: State) -> None:
+    nodes = {node.id: node for node in state.nodes or (await cluster("list_nodes")).nodes}
+    tasks: dict[str, list[pb.Task]] = {t.current.id: [] for t, _ in found if t.current is not None}
+    if tasks:
+        for task in (await cluster("list_tasks", filters=[pb.Filter(key="service", values=tasks)])).tasks:
+            tasks[task.service_id].append(task)
+    for target, change in found:
+        if target.current is None:
+            change.tasks = task_changes(None, target.spec, (), nodes)
+        else:
+            change.tasks = task_changes(target.current.spec, target.spec, tasks[target.current.id], nodes)

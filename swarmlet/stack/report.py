@@ -1,0 +1,103 @@
+"""A preview as text for people, and as JSON for scripts and the dashboard. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+from swarmlet.control.difference import Difference
+from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Change, Preview
+
+_SIGNS: Final = {CREATE: "+", UPDATE: "~", RESUME: "~", REMOVE: "-"}
+_SUMMARY: Final = ("TaskTemplate.ContainerSpec.Image", "Mode.", "EndpointSpec.Ports")
+"""What the text says of a new object: its file has the rest."""
+
+
+def as_text(preview: Preview) -> list[str]:
+    """Lines; the warnings are not among them."""
+    if not preview.changes:
+        return ["Nothing would change."]
+    lines = []
+    for change in preview.changes:
+        lines.append(f"{_SIGNS[change.action]} {headline(change)}")
+        details = [*_settings(change), *change.lines, tasks_in_words(change), *unplaced_in_words(change)]
+        lines += [f"    {text}" for text in details if text]
+    counts = Counter(change.action for change in preview.changes)
+    totals = ", ".join(f"{counts[action]} to {action}" for action in _SIGNS if counts[action])
+    return [*lines, "", f"Dry run: {totals}. Nothing was changed."]
+
+
+def as_json(preview: Preview) -> dict[str, Any]:
+    return {
+        "Changed": bool(preview.changes),
+        "Changes": [_change(change) for change in preview.changes],
+        "Warnings": preview.warnings,
+    }
+
+
+def headline(change: Change) -> str:
+    if change.action == RESUME:
+        return f"resume the paused update of service {change.name}"
+    after = change.after
+    once = f", once {' and '.join(after)} {'is' if len(after) == 1 else 'are'} up" if after else ""
+    return f"{change.action} {change.kind} {change.name}{once}"
+
+
+def shown_settings(change: Change) -> list[Difference]:
+    return [each for each in change.settings if change.action != CREATE or each.path.startswith(_SUMMARY)]
+
+
+def tasks_in_words(change: Change) -> str:
+    if change.tasks is None:
+        return ""
+    counts = _counts(change)
+    if not any(counts[word] for word in ("Replaced", "Created", "Removed")):
+        return "Tasks: none replaced" if counts["Kept"] else ""
+    return f"Tasks: {', '.join(f'{number} {word.lower()}' for word, number in counts.items() if number)}"
+
+
+def unplaced_in_words(change: Change) -> Iterator[str]:
+    for each in change.unplaced or ():
+        tasks = {0: "It", 1: "1 task"}.get(each.tasks, f"{each.tasks} tasks")
+        yield f"{tasks} would find no node: {each.reason}"
+
+
+def _settings(change: Change) -> Iterator[str]:
+    for each in shown_settings(change):
+        is_new = change.action == CREATE and not each.is_hidden
+        yield f"{each.path}: {each.text_of(each.new)}" if is_new else str(each)
+
+
+def _counts(change: Change) -> dict[str, int]:
+    tasks = change.tasks
+    assert tasks is not None
+    return {
+        "Replaced": len(tasks.replaced),
+        "Created": len(tasks.created),
+        "Removed": len(tasks.removed),
+        "Kept": len(tasks.kept),
+    }
+
+
+def _change(change: Change) -> dict[str, Any]:
+    found: dict[str, Any] = {
+        "Action": change.action,
+        "Kind": change.kind,
+        "Name": change.name,
+        "Settings": [
+            {"Path": each.path, "Old": each.old, "New": each.new, "Hidden": each.is_hidden}
+            for each in change.settings
+        ],
+    }
+    if change.kind == "config":
+        found["Diff"] = change.lines
+    if change.kind == "service":
+        found["After"] = list(change.after)
+        found["Tasks"] = _counts(change)
+        found["Unplaced"] = (
+            None
+            if change.unplaced is None
+            else [{"Tasks": each.tasks, "Reason": each.reason} for each in change.unplaced]
+        )
+    return found

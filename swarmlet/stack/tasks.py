@@ -1,0 +1,125 @@
+"""What a new spec does to the tasks of a service: which stay, which are replaced, how many come and go. Pure.
+
+For the preview of a plan, and for the manager that tries to place the new tasks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import count, islice
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.departure import is_shutting_down
+from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.revision import Revision
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_running, is_terminal
+
+Slot = tuple[int, str]
+"""The number of a replica, or the node of a global service's task."""
+
+
+@dataclass
+class TaskChanges:
+    kept: list[pb.Task] = field(default_factory=list)
+    replaced: list[pb.Task] = field(default_factory=list)
+    removed: list[pb.Task] = field(default_factory=list)
+    created: list[Slot] = field(default_factory=list)
+
+
+def task_changes(
+    current: pb.ServiceSpec | None,
+    spec: pb.ServiceSpec | None,
+    tasks: Iterable[pb.Task],
+    nodes: Mapping[str, pb.Node],
+) -> TaskChanges:
+    """`current` is None for a new service, `spec` for one that is removed; `tasks` are all that it has."""
+    if spec is None:
+        return TaskChanges(removed=list(filter(is_desired, tasks)))
+    if is_job(spec.mode):
+        running = list(filter(is_desired, tasks))
+        if not _begins_run(current, spec):
+            return TaskChanges(kept=running)
+        return TaskChanges(removed=running, created=slots_of(spec, nodes.values()))
+
+    revision = Revision(pb.Service(spec=spec), nodes.get)
+    taken = _taken_slots(tasks, revision)
+    changes = TaskChanges()
+    if spec.mode.HasField("global"):
+        eligible = dict.fromkeys(slots_of(spec, nodes.values()))
+        changes.created = [slot for slot in eligible if slot not in taken]
+        for slot in [slot for slot in taken if slot not in eligible]:
+            task, node = taken.pop(slot), nodes.get(slot[1])
+            is_paused = node is not None and _availability(spec, node) == pb.NODE_AVAILABILITY_PAUSE
+            if is_desired_up(task):
+                (changes.kept if is_paused else changes.removed).append(task)
+    else:
+        missing = spec.mode.replicated.replicas - len(taken)
+        changes.created = list(islice(((n, "") for n in count(1) if (n, "") not in taken), max(missing, 0)))
+        changes.removed = [taken.pop(slot) for slot in _by_expendability(taken)[: max(-missing, 0)]]
+    for task in taken.values():
+        (changes.replaced if revision.is_outdated(task) else changes.kept).append(task)
+    return changes
+
+
+def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
+    """Those that a new service, or a new run of a job, begins with."""
+    match spec.mode.WhichOneof("mode"):
+        case "replicated":
+            number = spec.mode.replicated.replicas
+        case "replicated_job":
+            number = min(spec.mode.replicated_job.max_concurrent, spec.mode.replicated_job.total_completions)
+        case _:
+            return [
+                (0, node.id) for node in nodes if _availability(spec, node) == pb.NODE_AVAILABILITY_ACTIVE
+            ]
+    return [(slot, "") for slot in range(1, number + 1)]
+
+
+def slot_of(task: pb.Task) -> Slot:
+    return task.slot, "" if task.slot else task.node_id
+
+
+def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
+    if current is None:
+        return schedule_of(spec.mode) is None
+    is_forced = spec.task_template.force_update > current.task_template.force_update
+    is_scheduled = schedule_of(spec.mode) is not None or schedule_of(current.mode) is not None
+    return is_forced or (spec != current and not is_scheduled)
+
+
+def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.ValueType:
+    """For a global service: a node on which it may not run counts as drained."""
+    is_away = node.status.state == pb.NODE_STATE_DOWN or is_shutting_down(node)
+    if is_away or not node_matches(spec.task_template.placement.constraints, node):
+        return pb.NODE_AVAILABILITY_DRAIN
+    return node.spec.availability
+
+
+def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
+    """Each with the task that counts: one that fits the new spec, or the last of a slot that has ended."""
+
+    def merit(task: pb.Task) -> tuple[bool, bool, int, int]:
+        is_up = is_desired_up(task)
+        is_current = is_up and not revision.is_outdated(task)
+        return is_up, is_current, task.spec_version.index, task.created_at.ToNanoseconds()
+
+    best = {slot_of(task): task for task in sorted(tasks, key=merit)}
+    return {
+        slot: task
+        for slot, task in sorted(best.items())
+        if is_desired_up(task)
+        or (task.desired_state == pb.TASK_STATE_SHUTDOWN and is_terminal(task.status.state))
+    }
+
+
+def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
+    """As the orchestrator scales down: idle slots first, then those on the nodes with most of the tasks."""
+    on_node: Counter[str] = Counter()
+    ranks = []
+    for slot, task in taken.items():
+        on_node[task.node_id] += is_running(task)
+        ranks.append((not is_running(task), on_node[task.node_id] * is_running(task), slot))
+    return [slot for *_, slot in sorted(ranks, reverse=True)]
