@@ -109,6 +109,9 @@ class ControlBase(ControlInterface):
                 value.ClearField("overlay_keys")
                 value.ClearField("acme_account")
                 value.ClearField("access_tokens")
+                if value.HasField("notifications"):
+                    value.notifications.ClearField("url")
+                    value.notifications.ClearField("problems")
                 # The certificate is removed with its key: otherwise, writing back the spec would ask for a
                 # root without a key.
                 if value.spec.HasField("ca_config"):

@@ -14,17 +14,20 @@ import zlib
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions
+from swarmlet.dashboard.problems import Problem
 from swarmlet.dashboard.rows import ROWS, Row
 from swarmlet.dashboard.shared_poller import SharedPoller
 from swarmlet.dashboard.view_model import ViewModel
+
+if TYPE_CHECKING:
+    from swarmlet.control.frontend import Node
 
 FRAMES_KEPT: Final = 200
 COMBINED_SECONDS: Final = 0.02
@@ -67,6 +70,11 @@ class Feed(SharedPoller):
         self._updates = asyncio.Event()
         self._changed = asyncio.Event()
         self._lost_since = 0.0
+
+    @property
+    def problems(self) -> list[Problem] | None:
+        """The present ones, inside of `wanted`; None until the cluster has been read."""
+        return self._view_model.problems if self._era else None
 
     async def frames(self, seen: str = "") -> AsyncGenerator[Frame, None]:
         """Yields the frames after `seen`, the mark of the reader's last frame; or first everything."""

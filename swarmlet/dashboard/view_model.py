@@ -36,6 +36,8 @@ class ViewModel:
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
         self._problems = "[]"
+        self.problems: list[Problem] = []
+        """As of the last `changes`."""
         self.standing = standing
         self._is_standing_new = False
 
@@ -118,7 +120,8 @@ class ViewModel:
         if self._is_standing_new:
             parts.append(f'"standing":{dumps(self.standing)}')
             self._is_standing_new = False
-        found = dumps([problem.row() for problem in self._all_problems(now)])
+        self.problems = self._all_problems(now)
+        found = dumps([problem.row() for problem in self.problems])
         if found != self._problems:
             self._problems = found
             parts.append(f'"problems":{found}')

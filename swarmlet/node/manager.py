@@ -35,6 +35,7 @@ from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
 from swarmlet.control.grpc import add_control_to_server, call, forwarded_author, reporting_errors
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.dashboard.notify.notifier import keep_notifying
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.certificates.issuer import keep_certificates, real_outside
 from swarmlet.manager.controllers import all_controllers
@@ -426,6 +427,7 @@ class Manager:
                     group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
                     group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
                     group.create_task(keep_moving(self.store, self._calls, self._now), name="volume moves")
+                    group.create_task(keep_notifying(self._control, self._now), name="notifications")
                     follower = ImageFollower(self.store, self._control, self._check_tag, self._now)
                     group.create_task(follower.run(), name="images")
                     certificates = keep_certificates(self.store, self._authority, self._now)

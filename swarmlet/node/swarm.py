@@ -194,6 +194,10 @@ class SwarmNode:
             leader = self.manager.raft.leader
             response.leader_id = leader.node_id if leader is not None else ""
             response.feature_level = self.manager.store.view.feature_level
+            notifications = (self.manager.store.view.cluster() or pb.Cluster()).notifications
+            response.notifies = bool(notifications.url)
+            if notifications.error:
+                response.warnings.append(f"The last notification could not be posted: {notifications.error}")
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
             if leader is None:
                 response.warnings.extend(filter(None, [self.manager.no_leader().message, self._shut_out()]))

@@ -397,6 +397,7 @@ class Cluster(_message.Message):
     ACME_ACCOUNT_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ACCESS_TOKENS_FIELD_NUMBER: _builtins.int
+    NOTIFICATIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
     subnet_size: _builtins.int
@@ -443,6 +444,10 @@ class Cluster(_message.Message):
     def access_tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]:
         """Known to managers alone."""
 
+    @_builtins.property
+    def notifications(self) -> Global___Notifications:
+        """Absent while they are off. From feature level 3 on: older managers would show the URL."""
+
     def __init__(
         self,
         *,
@@ -465,14 +470,93 @@ class Cluster(_message.Message):
         acme_account: Global___ACMEAccount | None = ...,
         feature_level: _builtins.int = ...,
         access_tokens: _abc.Iterable[Global___AccessToken] | None = ...,
+        notifications: Global___Notifications | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class NotifiedProblem(_message.Message):
+    """A problem of the dashboard that was posted, or is about to be."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IS_RESOLVED_FIELD_NUMBER: _builtins.int
+    IS_PENDING_FIELD_NUMBER: _builtins.int
+    RECURRENCES_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_SECONDS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """Together they identify it."""
+    id: _builtins.str
+    severity: _builtins.str
+    title: _builtins.str
+    reason: _builtins.str
+    """Only until it is delivered."""
+    is_resolved: _builtins.bool
+    is_pending: _builtins.bool
+    """Its present state has not been delivered yet."""
+    recurrences: _builtins.int
+    """How often it has come back soon after it was resolved."""
+    changed_at_seconds: _builtins.int
+    """Since 1970."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        id: _builtins.str = ...,
+        severity: _builtins.str = ...,
+        title: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        is_resolved: _builtins.bool = ...,
+        is_pending: _builtins.bool = ...,
+        recurrences: _builtins.int = ...,
+        changed_at_seconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_at_seconds", b"changed_at_seconds", "id", b"id", "is_pending", b"is_pending", "is_resolved", b"is_resolved", "kind", b"kind", "reason", b"reason", "recurrences", b"recurrences", "severity", b"severity", "title", b"title"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NotifiedProblem: _TypeAlias = NotifiedProblem  # noqa: Y015
+
+@_typing.final
+class Notifications(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """A secret: never told to users."""
+    error: _builtins.str
+    """Why the last post has failed; empty if it has not."""
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___NotifiedProblem]: ...
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        problems: _abc.Iterable[Global___NotifiedProblem] | None = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "problems", b"problems", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Notifications: _TypeAlias = Notifications  # noqa: Y015
 
 @_typing.final
 class OverlayKey(_message.Message):

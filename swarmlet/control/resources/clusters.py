@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from datetime import datetime, timedelta
+from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.disks import validate_cleanup
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
@@ -20,6 +22,8 @@ from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
+
+NOTIFY_URL_LENGTH_MAX = 2_048
 
 
 class Clusters(ControlBase):
@@ -43,6 +47,8 @@ class Clusters(ControlBase):
                 validate_cluster_changes(request.spec, current.spec)
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
+            if request.HasField("notify_url"):
+                _set_notify_url(changed, request.notify_url)
             root_pem = current.root_ca.certificate_pem
             if request.rotate_worker_token:
                 changed.join_tokens.worker = tokens.generate(root_digest(root_pem), self.token_rng)
@@ -67,6 +73,27 @@ def set_unlock_key(cluster: pb.Cluster, *, rotate: bool = False, rng: random.Ran
         cluster.unlock_key = b""
     elif rotate or not cluster.unlock_key:
         cluster.unlock_key = unlockkey.generate(rng)
+
+
+def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
+    """Another URL is told of all present problems. Raises SwarmletError, never with the URL."""
+    if url == cluster.notifications.url:
+        return
+    cluster.ClearField("notifications")
+    if not url:
+        return
+    require_feature("--notify", DEPLOYMENTS_LEVEL, cluster.feature_level)
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid or not url.isprintable() or " " in url or len(url) > NOTIFY_URL_LENGTH_MAX:
+        raise InvalidArgument(
+            "invalid URL for --notify: expected http:// or https:// with a host, no spaces and at most "
+            f'{NOTIFY_URL_LENGTH_MAX} characters, or "off"'
+        )
+    cluster.notifications.url = url
 
 
 def the_cluster(view: Tables) -> pb.Cluster:

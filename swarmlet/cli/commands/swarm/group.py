@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli import pb
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
@@ -250,6 +251,11 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @click.option("--task-history-limit", type=_INT, help="Task history retention limit")
 @click.option("--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots")
 @click.option("--max-snapshots", type=_UINT, help="Number of additional Raft snapshots to retain")
+@click.option(
+    "--notify",
+    metavar="url",
+    help='Post new and resolved problems to this URL; "-" reads it from standard input, "off" ends it',
+)
 @BoolFlag.option(
     "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
 )
@@ -300,7 +306,10 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
             setattr(spec.acme, name, value)
 
     client = ctx.obj.connect()
-    client.update(pb.Cluster, None, edit)
+    url = _notify_url(given["notify"])
+    cluster = client.update(pb.Cluster, None, edit, notify_url=url).cluster
+    if url and not cluster.HasField("notifications"):
+        raise CliError(f"--notify was not set: {TOO_OLD}")
     key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
     click.echo("Swarm updated.")
     if key:
@@ -315,6 +324,16 @@ def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
             if kept.pop("".join(each.split()), None) is None:
                 raise CliError(f"the router has no constraint {each}")
         spec.router.constraints[:] = sorted({*kept.values(), *given["router_constraint_add"]})
+
+
+def _notify_url(text: str | None) -> str | None:
+    """Empty for none; None if it stays as it is."""
+    if text == "-":
+        text = click.get_text_stream("stdin").readline().strip()
+    if text == "":
+        # Most likely a variable that is not set.
+        raise CliError('--notify needs a URL, or "off"')
+    return "" if text == "off" else text
 
 
 swarm.add_command(unlock)

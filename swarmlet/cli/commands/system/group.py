@@ -266,6 +266,7 @@ def info(options: GlobalOptions, template: str | None) -> None:
                 SessionTransport=response.session_transport,
                 Leader=response.leader_id,
                 FeatureLevel=response.feature_level,
+                Notifications=response.notifies,
                 Cluster={"ID": response.cluster_id} if response.cluster_id else None,
                 Managers=len(response.managers),
                 RemoteManagers=[{"NodeID": m.node_id, "Addr": m.address} for m in response.managers],
@@ -296,6 +297,8 @@ def _print_swarm(response: pb.SwarmInfoResponse) -> None:
     if response.control_available:
         click.echo(f" ClusterID: {response.cluster_id}\n Managers: {len(response.managers)}")
         click.echo(f" Leader: {response.leader_id or 'none'}\n Feature Level: {response.feature_level}")
+        if response.notifies:
+            click.echo(" Notifications: on")
     click.echo(f" Node Address: {response.node_addr}\n Manager Addresses:")
     for manager in sorted(response.managers, key=lambda m: str(m.address)):
         click.echo(f"  {manager.address}")

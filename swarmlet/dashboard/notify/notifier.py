@@ -1,0 +1,144 @@
+"""The leader's loop: watches the problems while a URL is set, stores the news, and posts it.
+
+News is stored before it is posted, and marked as delivered afterwards. So none is lost, and a post is only
+repeated if its response, or the leader right after it, is lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.control.control import Control
+from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.dashboard.feed import Feed
+from swarmlet.dashboard.notify import webhook
+from swarmlet.dashboard.notify.tracker import Tracker
+from swarmlet.store.store import Transaction
+from swarmlet.store.watch import WatchOverflow
+
+POLL_SECONDS: Final = 1.0
+POST_PAUSE_SECONDS: Final = 2.0
+"""Between two posts: Slack takes one a second, and Discord thirty a minute."""
+BACKOFF_SECONDS_FIRST: Final = 2.0
+BACKOFF_SECONDS_MAX: Final = 300.0
+
+log = structlog.get_logger(__name__)
+
+
+async def keep_notifying(control: Control, now: Callable[[], datetime]) -> None:
+    """Runs while this manager leads. Without a URL it only waits for one."""
+    store = control.store
+
+    def present_url() -> str:
+        cluster = store.view.cluster()
+        return "" if cluster is None else cluster.notifications.url
+
+    with store.watching(lambda change: isinstance(change.current, pb.Cluster)) as watcher:
+        while True:
+            url = present_url()
+            async with asyncio.TaskGroup() as group:
+                work = group.create_task(_Notifier(control, url, now).run()) if url else None
+                while present_url() == url:
+                    with suppress(WatchOverflow):
+                        await watcher.next()
+                if work is not None:
+                    work.cancel()
+
+
+class _Leader:
+    """What a `Feed` needs of a daemon."""
+
+    def __init__(self, control: Control) -> None:
+        self._control = control
+        self.hostname = socket.gethostname()
+
+    def info(self) -> pb.SwarmInfoResponse:
+        node_id = self._control.consensus.node_id
+        return pb.SwarmInfoResponse(node_id=node_id, leader_id=node_id)
+
+    def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
+        return self._control
+
+
+class _Notifier:
+    """For one URL. One task does everything, so nothing changes between a post and its record."""
+
+    def __init__(self, control: Control, url: str, now: Callable[[], datetime]) -> None:
+        self._control = control
+        self._url = url
+        self._now = now
+        self._tracker = Tracker()
+        self._next_post_at = 0.0
+        self._backoff_seconds = BACKOFF_SECONDS_FIRST
+
+    async def run(self) -> None:
+        feed = Feed(_Leader(self._control))
+        try:
+            with feed.wanted():
+                while True:
+                    await asyncio.sleep(POLL_SECONDS)
+                    try:
+                        await self._step(feed)
+                    except SwarmletError as error:
+                        log.debug("notifications wait for the store", reason=error.message)
+        finally:
+            await feed.stop()
+
+    @property
+    def _cluster(self) -> pb.Cluster:
+        return self._control.store.view.cluster() or pb.Cluster()
+
+    async def _step(self, feed: Feed) -> None:
+        if feed.problems is None:
+            return None
+        stored = self._cluster.notifications
+        entries = self._tracker.updated(stored.problems, feed.problems, self._now().timestamp())
+        await self._store(entries, stored.error)
+        news = [entry for entry in entries if entry.is_pending][: webhook.PROBLEMS_PER_POST_MAX]
+        if not news or asyncio.get_running_loop().time() < self._next_post_at:
+            return None
+        # A leader that was replaced without noticing must not post beside the new one.
+        await self._control.consensus.barrier()
+        error = await self._post(news)
+        while True:
+            with suppress(SwarmletError):
+                return await self._store(entries, error)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _post(self, news: Sequence[pb.NotifiedProblem]) -> str:
+        """Marks the news as delivered, or returns why it is not."""
+        loop = asyncio.get_running_loop()
+        try:
+            await webhook.post(self._url, webhook.payload(self._cluster.id, news))
+        except webhook.PostFailed as error:
+            pause = max(self._backoff_seconds, min(error.retry_after_seconds, 3600))
+            self._next_post_at = loop.time() + pause
+            self._backoff_seconds = min(2 * self._backoff_seconds, BACKOFF_SECONDS_MAX)
+            log.warning("a notification could not be posted", reason=str(error), retry_seconds=pause)
+            return str(error)
+        self._next_post_at = loop.time() + POST_PAUSE_SECONDS
+        self._backoff_seconds = BACKOFF_SECONDS_FIRST
+        for entry in news:
+            entry.is_pending, entry.reason = False, ""
+        return ""
+
+    async def _store(self, entries: Sequence[pb.NotifiedProblem], error: str) -> None:
+        desired = pb.Notifications(url=self._url, problems=entries, error=error)
+
+        def write(transaction: Transaction) -> None:
+            cluster = transaction.view.cluster()
+            if cluster is not None and cluster.notifications.url == self._url:
+                with transaction.edit(cluster) as changed:
+                    changed.notifications.CopyFrom(desired)
+
+        if desired != self._cluster.notifications:
+            await self._control.store.update(write)

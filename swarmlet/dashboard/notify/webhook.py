@@ -1,0 +1,116 @@
+"""One post of news about problems, in JSON that Slack, Discord and ntfy all take."""
+
+from __future__ import annotations
+
+import html
+import json
+import os
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import aiohttp
+
+from swarmlet import __version__
+from swarmlet.api import pb
+from swarmlet.dashboard.notify.tracker import shortened
+from swarmlet.dashboard.problems import CRITICAL
+
+PROBLEMS_PER_POST_MAX: Final = 10
+"""Their titles fit into the text."""
+TEXT_LENGTH_MAX: Final = 2_000
+"""Discord's limit."""
+TIMEOUT_SECONDS: Final = 10.0
+
+_HEADERS: Final = {
+    "Content-Type": "application/json",
+    "User-Agent": f"swarmlet/{__version__}",
+    # Without these, ntfy would show the JSON itself.
+    "X-Template": "yes",
+    "X-Title": "{{.title}}",
+    "X-Message": "{{.message}}",
+}
+_NTFY_BYTES_MAX: Final = 4_000
+
+
+class PostFailed(Exception):
+    """Its text has no part of the URL."""
+
+    def __init__(self, reason: str, retry_after_seconds: float = 0) -> None:
+        super().__init__(reason)
+        self.retry_after_seconds = retry_after_seconds
+
+
+def payload(cluster_id: str, news: Sequence[pb.NotifiedProblem]) -> dict[str, Any]:
+    share = TEXT_LENGTH_MAX // len(news) - 1
+    text = "\n".join(shortened(_in_words(entry), share) for entry in news)
+    counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
+    summary = ", ".join(f"{n} {word} problem{'s' if n > 1 else ''}" for word, n in sorted(counts.items()))
+    return {
+        # Slack. A task's error must not become markup, or a mention of everybody.
+        "text": html.escape(text, quote=False),
+        "mrkdwn": False,
+        # Discord.
+        "content": text,
+        "allowed_mentions": {"parse": []},
+        # ntfy.
+        "title": f"Swarmlet: {summary}",
+        "message": text.encode()[:_NTFY_BYTES_MAX].decode(errors="ignore"),
+        # Programs.
+        "swarm": cluster_id,
+        "problems": [
+            {
+                "status": "resolved" if entry.is_resolved else "new",
+                "severity": entry.severity,
+                "kind": entry.kind,
+                "id": entry.id,
+                "title": entry.title,
+                "reason": entry.reason,
+                "time": f"{datetime.fromtimestamp(entry.changed_at_seconds, UTC):%Y-%m-%dT%H:%M:%SZ}",
+            }
+            for entry in news
+        ],
+    }
+
+
+async def post(url: str, body: dict[str, Any]) -> None:
+    """Raises PostFailed."""
+    timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
+    data = json.dumps(body, ensure_ascii=False).encode()
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
+            # A redirect would turn it into a GET, whose success means nothing.
+            session.post(url, data=data, headers=_HEADERS, allow_redirects=False) as response,
+        ):
+            status, retry_after = response.status, response.headers.get("Retry-After", "")
+    except Exception as error:
+        # The library's own texts have the URL.
+        raise PostFailed(_reason(error)) from None
+    if not 200 <= status < 300:
+        seconds = int(retry_after) if retry_after.isdecimal() and len(retry_after) < 9 else 0
+        raise PostFailed(f"the server answered with status {status}", seconds)
+
+
+def _in_words(entry: pb.NotifiedProblem) -> str:
+    if entry.is_resolved:
+        return f"Resolved: {entry.title}"
+    word = "Critical" if entry.severity == CRITICAL else "Warning"
+    return "\n".join(filter(None, [f"{word}: {entry.title}", entry.reason]))
+
+
+def _reason(error: Exception) -> str:
+    match error:
+        case TimeoutError():
+            return f"no response within {TIMEOUT_SECONDS:g} s"
+        case aiohttp.ClientConnectorCertificateError():
+            return "the server's certificate is not trusted, or is for another name"
+        case aiohttp.ClientSSLError():
+            return "the TLS handshake failed"
+        case OSError(errno=int(number)) if number > 0:
+            return os.strerror(number)
+        case aiohttp.ClientConnectorError():
+            return "the host was not found, or cannot be reached"
+        case _:
+            return f"the request failed ({type(error).__name__})"
