@@ -23,6 +23,7 @@ from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.request_handler import RequestHandler
 from swarmlet.agent.stats import UsageMeter, usages
 from swarmlet.agent.task_store import TableMemory, TaskStore
+from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable
@@ -98,6 +99,7 @@ class Agent:
         )
         self._readiness = Readiness(runtime, link)
         self._meter = UsageMeter(self._worker)
+        self._history = UsageHistory(self._worker)
         self._description = pb.NodeDescription()
         self._describe_again = asyncio.Event()
         self._tables = self._tables_to_load = tables
@@ -121,15 +123,17 @@ class Agent:
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
         remembering = asyncio.create_task(self._keep_remembered())
+        measuring: asyncio.Task[None] | None = None
         try:
             await self._start_worker()
+            measuring = asyncio.create_task(self._history.run())
             await self._keep_session()
         except NotFound as error:
             log.error("this node is no longer part of the swarm, stopping its agent", reason=str(error))
             raise
         finally:
             self._running = None
-            await cancel(remembering)
+            await cancel(remembering, measuring)
             await self._readiness.close()
             await self._worker.stop()
 
@@ -277,7 +281,7 @@ class Agent:
         examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )
-        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker)
+        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker, self._history)
         confirming = TaskSet()
         parts = pb.Assignments()
         try:

@@ -14,6 +14,7 @@ import structlog
 
 from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.stats import measured
+from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
@@ -38,11 +39,14 @@ class _Work:
 
 
 class RequestHandler:
-    def __init__(self, node_id: str, link: ManagerLink, runtime: Runtime, worker: Worker) -> None:
+    def __init__(
+        self, node_id: str, link: ManagerLink, runtime: Runtime, worker: Worker, history: UsageHistory
+    ) -> None:
         self._node_id = node_id
         self._link = link
         self._runtime = runtime
         self._worker = worker
+        self._history = history
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._closing = TaskSet()
 
@@ -101,6 +105,8 @@ class RequestHandler:
             case "stats":
                 async for tasks in measured(self._worker, work.call.stats):
                     yield pb.AgentAnswer(stats=pb.NodeStats(tasks=tasks))
+            case "usage_history":
+                yield pb.AgentAnswer(usage_history=self._history.series(work.call.usage_history.service_id))
             case "disk_usage":
                 kinds = await self._runtime.disk_usage()
                 if not work.call.disk_usage.verbose:

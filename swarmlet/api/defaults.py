@@ -40,3 +40,8 @@ def with_defaults(service: pb.Service) -> pb.Service:
         if not config.HasField("monitor_ns"):
             config.monitor_ns = UPDATE_MONITOR_NS
     return shown
+
+
+USAGE_STEP_SECONDS = 30.0
+USAGE_POINTS = 121
+"""Of a `UsageSeries`: an hour, with both ends."""

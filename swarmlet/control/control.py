@@ -36,6 +36,7 @@ from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
+from swarmlet.control.usage_history import usage_history
 from swarmlet.control.watch import Watches
 
 
@@ -125,6 +126,10 @@ class Control(
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))
+
+    def usage_history(self, request: pb.UsageHistoryRequest) -> AsyncGenerator[pb.UsageHistoryResponse, None]:
+        own_id = self.consensus.node_id
+        return self._collected(usage_history(self.store.view, self.agents, request, own_id=own_id))
 
     def disk_usage(self, request: pb.DiskUsageRequest) -> AsyncGenerator[pb.NodeDiskUsage, None]:
         call = pb.AgentCall(disk_usage=pb.DiskUsageCall(verbose=request.verbose))

@@ -212,6 +212,7 @@ class ControlInterface:
     events = _follow(pb.EventsRequest, pb.EventsResponse)
     service_logs = _collect(pb.ServiceLogsRequest, pb.ServiceLogsResponse, what="logs")
     service_stats = _collect(pb.ServiceStatsRequest, pb.ServiceStatsResponse, what="stats")
+    usage_history = _collect(pb.UsageHistoryRequest, pb.UsageHistoryResponse, what="resource usage")
     disk_usage = _collect(pb.DiskUsageRequest, pb.NodeDiskUsage, what="nodes' disk usage")
     prune = _command(pb.PruneRequest, pb.NodePruned, what="nodes' answers")
 

@@ -18,7 +18,8 @@ from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
 from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, WEBHOOKS, Handler, guard, sign
 from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, body_of, text_in
-from swarmlet.dashboard.usage import UsagePoller
+from swarmlet.dashboard.usage.plots import Plots
+from swarmlet.dashboard.usage.poller import UsagePoller
 
 _FOR_GOOD: Final = "public, max-age=31536000, immutable"
 
@@ -30,7 +31,7 @@ def make_application(
 ) -> web.Application:
     """`names` are the host names that it accepts, besides addresses and localhost."""
     application = web.Application(middlewares=[guard(names), _answering], client_max_size=BODY_BYTES_MAX)
-    application[PARTS] = AppState(node, authenticator, assets, Feed(node), UsagePoller(node))
+    application[PARTS] = AppState(node, authenticator, assets, Feed(node), UsagePoller(node), Plots(node))
     application.on_response_prepare.append(sign)
     application.on_shutdown.append(_end)
     application.router.add_routes(
@@ -85,6 +86,7 @@ async def _end(application: web.Application) -> None:
         await socket.close(code=WSCloseCode.GOING_AWAY)
     await application[PARTS].feed.stop()
     await application[PARTS].uses.stop()
+    await application[PARTS].plots.stop()
     application[PARTS].worker.stop()
 
 

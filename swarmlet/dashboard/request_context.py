@@ -17,7 +17,8 @@ from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.auth import REFUSED, Authenticator
 from swarmlet.dashboard.cookies import credential_of
 from swarmlet.dashboard.feed import Feed
-from swarmlet.dashboard.usage import UsagePoller
+from swarmlet.dashboard.usage.plots import Plots
+from swarmlet.dashboard.usage.poller import UsagePoller
 from swarmlet.dashboard.worker import Worker
 from swarmlet.util.task_set import TaskSet
 
@@ -35,6 +36,7 @@ class AppState:
     assets: Assets
     feed: Feed
     uses: UsagePoller
+    plots: Plots
     tabs: set[web.WebSocketResponse] = field(default_factory=set)
     """All open tabs' connections, closed when the daemon stops."""
     at_work: TaskSet = field(default_factory=TaskSet)

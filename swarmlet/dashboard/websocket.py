@@ -20,6 +20,7 @@ import structlog
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import USAGE_STEP_SECONDS
 from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.frontend import followed_logs
@@ -135,6 +136,7 @@ class _Tab:
             "logs": self._logs,
             "events": self._events,
             "use": self._use,
+            "plots": self._plots,
         }
         task = asyncio.create_task(self._send(number, begin[requested["do"]](requested)))
         self._streams[number] = task
@@ -192,6 +194,12 @@ class _Tab:
                 found = {**uses.sums(), "tasks": uses.tasks_of(object_id) if object_id else {}}
                 pause = _USE_SECONDS if found["nodes"] else 10 * _COMBINED_SECONDS
                 yield {"use": found, "at": round(time.time(), 1)}
+
+    async def _plots(self, requested: Row) -> Messages:
+        kind = "node" if requested.get("kind") == "node" else "service"
+        while True:
+            yield {"plots": await self._request.app[PARTS].plots.of(kind, text_in(requested, "of"))}
+            await asyncio.sleep(USAGE_STEP_SECONDS)
 
 
 def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:

@@ -2353,6 +2353,54 @@ class RecordExecResponse(_message.Message):
 Global___RecordExecResponse: _TypeAlias = RecordExecResponse  # noqa: Y015
 
 @_typing.final
+class UsageHistoryRequest(_message.Message):
+    """One of the two, by a reference."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    node: _builtins.str
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageHistoryRequest: _TypeAlias = UsageHistoryRequest  # noqa: Y015
+
+@_typing.final
+class UsageHistoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERIES_FIELD_NUMBER: _builtins.int
+    MISSING_NODES_FIELD_NUMBER: _builtins.int
+    missing_nodes: _builtins.int
+    """Nodes with tasks that it concerns, whose share is not in it."""
+    @_builtins.property
+    def series(self) -> _operations_pb2.UsageSeries: ...
+    def __init__(
+        self,
+        *,
+        series: _operations_pb2.UsageSeries | None = ...,
+        missing_nodes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["series", b"series"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_nodes", b"missing_nodes", "series", b"series"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageHistoryResponse: _TypeAlias = UsageHistoryResponse  # noqa: Y015
+
+@_typing.final
 class ServiceStatsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -272,6 +272,34 @@ class NodeStats(_message.Message):
 Global___NodeStats: _TypeAlias = NodeStats  # noqa: Y015
 
 @_typing.final
+class UsageSeries(_message.Message):
+    """The last hour: oldest first, 30 s apart, and the last one now. NaN where nothing was measured."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_PERCENT_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cpu_percent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Of one CPU."""
+
+    @_builtins.property
+    def memory_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
+    def __init__(
+        self,
+        *,
+        cpu_percent: _abc.Iterable[_builtins.float] | None = ...,
+        memory_bytes: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "memory_bytes", b"memory_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageSeries: _TypeAlias = UsageSeries  # noqa: Y015
+
+@_typing.final
 class DiskUsageKind(_message.Message):
     """---- what engines keep ---------------------------------------------------"""
 
@@ -713,6 +741,26 @@ class StatsCall(_message.Message):
 Global___StatsCall: _TypeAlias = StatsCall  # noqa: Y015
 
 @_typing.final
+class UsageHistoryCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    """Empty: all tasks of the node."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageHistoryCall: _TypeAlias = UsageHistoryCall  # noqa: Y015
+
+@_typing.final
 class DiskUsageCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -742,6 +790,7 @@ class AgentCall(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
+    USAGE_HISTORY_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     close: _builtins.bool
@@ -758,6 +807,8 @@ class AgentCall(_message.Message):
     def prune(self) -> Global___PruneOptions: ...
     @_builtins.property
     def volume(self) -> Global___VolumeCall: ...
+    @_builtins.property
+    def usage_history(self) -> Global___UsageHistoryCall: ...
     def __init__(
         self,
         *,
@@ -767,13 +818,14 @@ class AgentCall(_message.Message):
         disk_usage: Global___DiskUsageCall | None = ...,
         prune: Global___PruneOptions | None = ...,
         volume: Global___VolumeCall | None = ...,
+        usage_history: Global___UsageHistoryCall | None = ...,
         close: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "prune", b"prune", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "prune", b"prune", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune", "volume"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune", "volume", "usage_history"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -790,6 +842,7 @@ class AgentAnswer(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     PRUNED_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
+    USAGE_HISTORY_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     """In the first one."""
     refusal: _builtins.str
@@ -804,6 +857,8 @@ class AgentAnswer(_message.Message):
     def pruned(self) -> Global___NodePruned: ...
     @_builtins.property
     def volume(self) -> Global___VolumeAnswer: ...
+    @_builtins.property
+    def usage_history(self) -> Global___UsageSeries: ...
     def __init__(
         self,
         *,
@@ -814,12 +869,13 @@ class AgentAnswer(_message.Message):
         disk_usage: Global___NodeDiskUsage | None = ...,
         pruned: Global___NodePruned | None = ...,
         volume: Global___VolumeAnswer | None = ...,
+        usage_history: Global___UsageSeries | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned", "volume"]  # noqa: Y015
+    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned", "volume", "usage_history"]  # noqa: Y015
     _WhichOneofArgType_answer: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_answer) -> _WhichOneofReturnType_answer | None: ...
 

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { all, named, standing, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, isThere, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, isThere, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { demote, Do, promote, removeNode, setAvailability } from "./changes.js";
 import { problemOf, TaskTable } from "./services.js";
 
@@ -76,36 +76,47 @@ export function Node({ name }) {
       ["Overlay networks", row.overlays],
       ["Changed", html`<${Ago} at=${row.since} />`],
     ]} />
+    <${Plots} kind="node" row=${row} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${tasks} by="node" /></section>
     <${NodeVolumes} node=${row} />`;
 }
 
 // ---- the map
 
-/** One node's tasks as squares. Drawn again only when they change: a map has thousands. */
-function drawn(tasks, chosen) {
-  return tasks
-    .filter(isThere)
-    .sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.slot - b.slot))
-    .map((task) => {
-      const state = task.state === "running" ? "" : "wait";
-      const here = !chosen ? "" : task.name === chosen ? "chosen" : "faded";
-      return html`<i key=${task.id} class="task ${state} ${here}" data-service=${task.name} title="${task.name}.${task.slot || "node"}, ${task.state}"></i>`;
-    });
+const DENSE_NODES = 40;
+/** A card has room for so many names, of tasks or else of their services. */
+const NAMES = 14;
+
+/** One node's tasks as squares, with names where there is room. Drawn again only when they change: a map has thousands. */
+function drawn(rows, chosen, isDense) {
+  const tasks = rows.filter(isThere).sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.slot - b.slot));
+  const here = (name) => (!chosen ? "" : name === chosen ? "chosen" : "faded");
+  const nameOf = (task) => (task.slot ? `${task.name}.${task.slot}` : task.name);
+  const square = (task) =>
+    html`<i key=${task.id} class="task ${task.state === "running" ? "" : "wait"} ${here(task.name)}" data-service=${task.name} title="${nameOf(task)}, ${task.state}"></i>`;
+  const groups = new Map();
+  for (const task of isDense ? [] : tasks) {
+    const name = tasks.length <= NAMES ? nameOf(task) : task.name;
+    groups.set(name, [...(groups.get(name) ?? []), task]);
+  }
+  if (isDense || groups.size > NAMES) return { number: tasks.length, tasks: html`<div class="tasks" aria-hidden="true">${tasks.map(square)}</div>` };
+  const line = ([name, own]) => html`<li key=${name} class=${here(own[0].name)}><a href=${href("services", own[0].name)} title=${name}>${name}</a>
+    <span class="tasks" role="img" aria-label="${own.filter((task) => task.state === "running").length} running">${own.map(square)}</span></li>`;
+  return { number: tasks.length, tasks: html`<ul class="named">${[...groups].map(line)}</ul>` };
 }
 
 const cards = new Map();
-function Card({ row, chosen }) {
+function Card({ row, chosen, isDense }) {
   const { turn, rows } = tasksOf("node", row.id);
   const known = cards.get(row.id);
-  const key = `${turn}/${chosen}`;
-  const found = known?.key === key ? known : { key, tasks: drawn([...rows.values()], chosen) };
+  const key = `${turn}/${chosen}/${isDense}`;
+  const found = known?.key === key ? known : { key, ...drawn([...rows.values()], chosen, isDense) };
   cards.set(row.id, found);
   const is = row.state !== "ready" ? "down" : row.availability !== "active" ? "closed" : "";
   return html`<li class="card ${is}">
     <a href=${href("nodes", row)}>${row.name}</a>
-    <small>${is ? html`<${NodeState} row=${row} />` : count(found.tasks.length, "task")}</small>
-    <div class="tasks" aria-hidden="true">${found.tasks}</div></li>`;
+    <small>${is ? html`<${NodeState} row=${row} />` : count(found.number, "task")}</small>
+    ${found.tasks}</li>`;
 }
 
 export function Map_() {
@@ -113,12 +124,13 @@ export function Map_() {
   const [pointed, point] = useState("");
   const services = [...all("service").values()].sort(byName);
   const nodes = [...all("node").values()].sort(byName);
+  const isDense = nodes.length > DENSE_NODES;
   const of = (event) => event.target.dataset?.service ?? "";
   return html`<${Page} title="Map" about="Every square is a task, an empty one does not run yet. Choose a service to see where it runs." />
     <div class="tools"><select aria-label="Show the tasks of" value=${chosen} onChange=${(event) => choose(event.target.value)}>
         <option value="">All services</option>${services.map((row) => html`<option value=${row.name}>${row.name}</option>`)}</select>
       <span class="quiet" aria-hidden="true">${pointed || chosen || count(nodes.length, "node")}</span></div>
-    <ul class="map ${nodes.length > 40 ? "dense" : ""}" onMouseOver=${(event) => point(of(event))} onMouseLeave=${() => point("")}
+    <ul class="map ${isDense ? "dense" : ""}" onMouseOver=${(event) => point(of(event))} onMouseLeave=${() => point("")}
       onClick=${(event) => of(event) && go(href("services", of(event)))}>
-      ${nodes.map((row) => html`<${Card} key=${row.id} row=${row} chosen=${chosen} />`)}</ul>`;
+      ${nodes.map((row) => html`<${Card} key=${row.id} row=${row} chosen=${chosen} isDense=${isDense} />`)}</ul>`;
 }

@@ -205,6 +205,7 @@ export function lazy(path) {
   };
 }
 export const volumes = lazy("./volumes.js");
+export const Plots = lazy("./plots.js")("Plots");
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;

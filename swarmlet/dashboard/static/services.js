@@ -2,7 +2,7 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
@@ -206,6 +206,7 @@ export function Service({ name }) {
       ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
     ${(row.isRouter || row.routes.length > 0) && html`<${ServiceRoutes} service=${row} />`}
+    <${Plots} kind="service" row=${row} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
     <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>

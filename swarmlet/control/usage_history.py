@@ -1,0 +1,68 @@
+"""What a service or a node has used in the last hour: asks the nodes, which keep it, and adds it up."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Iterable, MutableSequence
+from contextlib import aclosing, suppress
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import USAGE_POINTS
+from swarmlet.api.errors import SwarmletError
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.references import find_named, find_node
+from swarmlet.store.tables import Tables
+
+ALL_NODES_MAX: Final = 100
+"""In larger swarms, only the nodes that still have a task of the service are asked, also an ended one."""
+AT_ONCE_MAX: Final = 16
+NODE_TIMEOUT_SECONDS: Final = 5.0
+TIMEOUT_SECONDS: Final = 20.0
+
+
+async def usage_history(
+    view: Tables, agents: AgentCaller, request: pb.UsageHistoryRequest, *, own_id: str
+) -> AsyncGenerator[pb.UsageHistoryResponse, None]:
+    """Yields one response. Raises NotFound."""
+    if request.node:
+        service_id, expected = "", {find_node(view, request.node, own_id=own_id).id}
+    else:
+        service_id = find_named(view.services, request.service).id
+        expected = {task.node_id for task in view.tasks.find("service", service_id) if task.node_id}
+    asks_all = bool(service_id) and len(view.nodes) <= ALL_NODES_MAX
+    waiting = [
+        node.id
+        for node in view.nodes
+        if node.status.state == pb.NODE_STATE_READY and (asks_all or node.id in expected)
+    ]
+    call = pb.AgentCall(usage_history=pb.UsageHistoryCall(service_id=service_id))
+    cpu, memory = [math.nan] * USAGE_POINTS, [math.nan] * USAGE_POINTS
+
+    async def ask_nodes() -> None:
+        while waiting:
+            node_id = waiting.pop()
+            with suppress(SwarmletError, TimeoutError):
+                async with (
+                    asyncio.timeout(NODE_TIMEOUT_SECONDS),
+                    aclosing(agents.call(node_id, call)) as answers,
+                ):
+                    series = (await anext(answers, pb.AgentAnswer())).usage_history
+                _add(cpu, series.cpu_percent)
+                _add(memory, series.memory_bytes)
+                expected.discard(node_id)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as group:
+            for _ in range(min(AT_ONCE_MAX, len(waiting))):
+                group.create_task(ask_nodes())
+    yield pb.UsageHistoryResponse(
+        series=pb.UsageSeries(cpu_percent=cpu, memory_bytes=memory), missing_nodes=len(expected)
+    )
+
+
+def _add(sums: MutableSequence[float], values: Iterable[float]) -> None:
+    for position, value in zip(range(len(sums)), values, strict=False):
+        if 0 <= value < math.inf:
+            sums[position] = value if math.isnan(sums[position]) else sums[position] + value
