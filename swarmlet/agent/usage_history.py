@@ -18,7 +18,7 @@ from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS, USAGE_STEP_SECONDS
 
-_AT_ONCE: Final = 8
+_AT_ONCE: Final = 4
 """Tasks that are measured together: an engine may take a second for each, and has other calls to answer."""
 
 

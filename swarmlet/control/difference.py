@@ -66,9 +66,11 @@ def _of_messages(path: str, old: Message | None, new: Message | None) -> Iterato
     is_found = False
     for field in cast(Sequence[FieldDescriptor], present.DESCRIPTOR.fields):
         before, after = _value(old, field), _value(new, field)
-        if before != after:
+        values = [each.get(field.json_name) for each in shown]
+        # A zero that appears with its message may mean something: a parallelism of 0 is "all at once".
+        if before != after or (field.message_type is None and values[0] != values[1]):
             name = f"{path}.{field.json_name}" if path else field.json_name
-            for found in _of_field(name, field, before, after, *(s.get(field.json_name) for s in shown)):
+            for found in _of_field(name, field, before, after, *values):
                 is_found = True
                 yield found
     if is_found:

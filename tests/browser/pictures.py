@@ -24,7 +24,25 @@ services:
   worker: {image: "shop/worker:2.3", command: sleep 3600, deploy: {replicas: 8}}
 """
 WRONG = "sh -c 'echo config.yml: unknown key listen_adress in line 12 >&2; exit 1'"
-VIEWS = (("overview", "/", 1280, "light"),)
+VIEWS = (("overview", "/", "unknown key"), ("service", "/services/shop_web", "peak"))
+"""Name, address, and a text that is there once the page is complete."""
+AN_HOUR = """
+const parse = JSON.parse;
+JSON.parse = (text) => {
+  const found = parse(text), plots = found?.plots;
+  const noise = (x) => Math.sin(x / 9) + Math.sin(x * 1.7) / 2 + Math.sin(x * x) / 2;
+  for (const use of Object.values(found?.use?.services ?? {})) use.splice(0, 2, 43, 121 * 2 ** 20);
+  if (!plots?.cpu) return found;
+  const isBad = (x) => x > 42 && x <= 84;
+  plots.cpu = plots.cpu.map((_, x) => (isBad(x) ? 96 + 12 * noise(x) : 42 + 6 * noise(x)));
+  plots.memory = plots.memory.map((_, x) => (120 + noise(x) + (isBad(x) ? 5 * (x - 42) : 0)) * 2 ** 20);
+  plots.deployments = [42, 84].map((x, n) => ({
+    at: plots.until - (120 - x) * plots.step, service: "shop_web", revision: 7 + n, rollback: n > 0,
+  }));
+  return found;
+};
+"""
+"""The lab is a minute old, so the plots get a made-up hour: a bad deployment, and its rollback."""
 
 
 def _prepare(lab: Commands) -> None:
@@ -54,15 +72,16 @@ async def _take(lab: Commands, directory: Path | None) -> None:
         page = await browser.page()
         await page.go(lab.swarmlet("dashboard").strip())
         await page.sees("unknown key")
+        await page.call("Page.addScriptToEvaluateOnNewDocument", source=AN_HOUR)
         if directory is not None:
             await _take_all(page, directory)
             return
         origin = await page.run("location.origin")
-        for name, address, width, theme in VIEWS:
-            await page.show_as(width=width, height=800, theme=theme, scale=1.5)
+        for name, address, text in VIEWS:
+            await page.show_as(width=1280, height=800, scale=1.5)
             await page.go(origin + address)
-            await page.sees("unknown key")
-            await page.until("!document.querySelector('.figures').innerText.includes('…')")
+            await page.sees(text)
+            await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
             await page.picture(PICTURES / f"{name}.png")
 
 

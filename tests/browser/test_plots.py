@@ -24,8 +24,6 @@ async def test_what_nodes_measure_is_plotted_with_the_deployments(browser: Brows
 
         await page.go(f"{origin}/map")
         await page.sees("shop_web.1")
-        await page.run(
-            "document.querySelector('a[title=\"shop_web.1\"]').closest('.card').firstChild.click()"
-        )
+        await page.run("document.querySelector('.card:has(a[title^=shop_web]) > a').click()")
         await page.until(f"{MARKS}.includes('shop_web #2')")
         await page.until("/peak [\\d.]+ [KM]iB/.test(document.body.innerText)", seconds=120)

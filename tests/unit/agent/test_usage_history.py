@@ -25,7 +25,12 @@ def a_machine(task_id: str, service_id: str, cpus: float, used_before: float = 0
     started = clock()
 
     async def usage() -> Usage:
-        return Usage(cpu_seconds=used_before + cpus * (clock() - started), memory_bytes=100)
+        return Usage(
+            cpu_seconds=used_before + cpus * (clock() - started),
+            memory_bytes=100,
+            memory_limit_bytes=0,
+            pids=1,
+        )
 
     return SimpleNamespace(
         task=pb.Task(id=task_id, service_id=service_id),

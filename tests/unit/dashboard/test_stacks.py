@@ -46,9 +46,12 @@ async def test_a_stack_is_changed_as_its_edited_file_says_and_keeps_what_files_c
         _, plan = await pages.post("/api/plan", body)
         assert plan["changes"] == [
             "create network shop_default",
+            "remove service shop_old",
             "create service shop_new",
             "update service shop_web",
-            "remove service shop_old",
+        ]
+        assert plan["plan"][-1]["settings"] == [
+            {"path": "TaskTemplate.ContainerSpec.Image", "old": '"image:1"', "new": '"image:2"'}
         ]
         assert "+  new:" in plan["difference"]
         assert specs(pages)["shop_web"].task_template.container_spec.image == "image:1"

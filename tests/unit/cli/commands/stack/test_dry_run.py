@@ -113,8 +113,8 @@ def test_images_are_compared_by_their_digests(shop: Cluster, monkeypatch) -> Non
 
 
 def test_an_update_of_a_service_and_its_rollback(shop: Cluster) -> None:
-    def dry_run(*flags: str):
-        return shop.run("service", "update", "--dry-run", "--exit-code", *flags, "shop_web")
+    def dry_run(*flags: str, service: str = "shop_web"):
+        return shop.run("service", "update", "--dry-run", "--exit-code", *flags, service)
 
     before = shop.versions()
     result = dry_run("--replicas", "3", "--reserve-memory", "100G")
@@ -122,7 +122,7 @@ def test_an_update_of_a_service_and_its_rollback(shop: Cluster) -> None:
     assert result.exit_code == 2
     assert "    Mode.Replicated.Replicas: 2 -> 3\n    Tasks: 2 replaced, 1 created\n" in result.stdout
     assert "3 tasks would find no node: no suitable node (insufficient resources on 1 node" in result.stdout
-    assert "Tasks: none replaced" in dry_run("--label-add", "a=b").stdout
+    assert "Tasks: none replaced" in dry_run("--label-add", "a=b", service="shop_old").stdout
     assert dry_run("--env-add", "COLOUR=green").exit_code == 0
     assert "does not have a previous spec" in dry_run("--rollback").output
     refused = shop.run("service", "update", "--dry-run", "--publish-add", "80:81", "shop_old")
