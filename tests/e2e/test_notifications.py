@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import docker
 import pytest
 
+from swarmlet.lab import layout
 from tests.e2e.conftest import Commands
 
 pytestmark = pytest.mark.timeout(240)
@@ -40,7 +41,7 @@ def test_a_problem_is_posted_once_and_resolved_by_the_next_leader(lab: Commands,
 
     lab.swarmlet("swarm", "update", "--notify", "-", stdin=f"{url}\n")
     try:
-        socket = lab.directory / "manager1" / "docker.sock"
+        socket = layout.load(lab.directory).nodes[0].docker_socket
         with closing(docker.APIClient(f"unix://{socket}", version="1.41")) as api:
             swarm = api.inspect_swarm()
             api.update_swarm(swarm["Version"]["Index"], swarm["Spec"])

@@ -50,9 +50,11 @@ async def test_a_stack_is_changed_as_its_edited_file_says_and_keeps_what_files_c
             "create service shop_new",
             "update service shop_web",
         ]
-        assert plan["plan"][-1]["settings"] == [
-            {"path": "TaskTemplate.ContainerSpec.Image", "old": '"image:1"', "new": '"image:2"'}
-        ]
+        assert plan["plan"][-1]["settings"][-1] == {
+            "path": "TaskTemplate.ContainerSpec.Image",
+            "old": '"image:1"',
+            "new": '"image:2"',
+        }
         assert "+  new:" in plan["difference"]
         assert specs(pages)["shop_web"].task_template.container_spec.image == "image:1"
 

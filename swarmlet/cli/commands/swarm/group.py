@@ -329,7 +329,7 @@ def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
 def _notify_url(text: str | None) -> str | None:
     """Empty for none; None if it stays as it is."""
     if text == "-":
-        text = click.get_text_stream("stdin").readline().strip()
+        text = sys.stdin.readline().strip()
     if text == "":
         # Most likely a variable that is not set.
         raise CliError('--notify needs a URL, or "off"')
