@@ -95,6 +95,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
                 _registered_method=True)
+        self.PreviewServices = channel.unary_unary(
+                '/swarmlet.v1.Control/PreviewServices',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
+                _registered_method=True)
         self.ListRevisions = channel.unary_unary(
                 '/swarmlet.v1.Control/ListRevisions',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
@@ -295,6 +300,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsResponse.FromString,
                 _registered_method=True)
+        self.UsageHistory = channel.unary_stream(
+                '/swarmlet.v1.Control/UsageHistory',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryResponse.FromString,
+                _registered_method=True)
         self.Events = channel.unary_stream(
                 '/swarmlet.v1.Control/Events',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.EventsRequest.SerializeToString,
@@ -402,6 +412,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewServices(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -647,6 +663,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UsageHistory(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Events(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -752,6 +774,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveService,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.SerializeToString,
+            ),
+            'PreviewServices': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewServices,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.SerializeToString,
             ),
             'ListRevisions': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRevisions,
@@ -952,6 +979,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ServiceStats,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsResponse.SerializeToString,
+            ),
+            'UsageHistory': grpc.unary_stream_rpc_method_handler(
+                    servicer.UsageHistory,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryResponse.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
                     servicer.Events,
@@ -1313,6 +1345,33 @@ class Control:
             '/swarmlet.v1.Control/RemoveService',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewServices(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/PreviewServices',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2393,6 +2452,33 @@ class Control:
             '/swarmlet.v1.Control/ServiceStats',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.ServiceStatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UsageHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/UsageHistory',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.UsageHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -57,6 +57,7 @@ class ControlStub:
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
+    PreviewServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]
     ListRevisions: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]
     CreateWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]
     ListWebhooks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]
@@ -97,6 +98,7 @@ class ControlStub:
     Exec: _grpc.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]
     RecordExec: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]
     ServiceStats: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]
+    UsageHistory: _grpc.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.EventsResponse]
     DiskUsage: _grpc.UnaryStreamMultiCallable[_control_pb2.DiskUsageRequest, _operations_pb2.NodeDiskUsage]
     """An answer per node."""
@@ -121,6 +123,7 @@ class ControlAsyncStub(ControlStub):
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
+    PreviewServices: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]  # type: ignore[assignment]
     ListRevisions: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]  # type: ignore[assignment]
     CreateWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]  # type: ignore[assignment]
     ListWebhooks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]  # type: ignore[assignment]
@@ -161,6 +164,7 @@ class ControlAsyncStub(ControlStub):
     Exec: _aio.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
     RecordExec: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]  # type: ignore[assignment]
     ServiceStats: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]  # type: ignore[assignment]
+    UsageHistory: _aio.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]  # type: ignore[assignment]
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.EventsResponse]  # type: ignore[assignment]
     DiskUsage: _aio.UnaryStreamMultiCallable[_control_pb2.DiskUsageRequest, _operations_pb2.NodeDiskUsage]  # type: ignore[assignment]
     """An answer per node."""
@@ -254,6 +258,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveServiceResponse, _abc.Awaitable[_control_pb2.RemoveServiceResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PreviewServices(
+        self,
+        request: _control_pb2.PreviewServicesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PreviewServicesResponse, _abc.Awaitable[_control_pb2.PreviewServicesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListRevisions(
@@ -534,6 +545,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ServiceStatsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceStatsResponse], _abc.AsyncIterator[_control_pb2.ServiceStatsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def UsageHistory(
+        self,
+        request: _control_pb2.UsageHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.UsageHistoryResponse], _abc.AsyncIterator[_control_pb2.UsageHistoryResponse]]: ...
 
     @_abc_1.abstractmethod
     def Events(
