@@ -9,7 +9,8 @@ For every virtual IP, in the namespace where it works:
   - a change of one service does not touch the connections of another;
   - without an active backend, callers are refused at once;
   - an idle TCP connection stays for as long as conntrack keeps it, an hour at least;
-  - a ping is answered, by the caller's own kernel.
+  - a ping is answered, by the caller's own kernel;
+  - all of this holds for packets that the namespace forwards too.
 """
 
 from __future__ import annotations

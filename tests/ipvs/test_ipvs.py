@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.network.balancer.forwarded import WithForwarded
 from swarmlet.network.balancer.ipvs import CHAIN, IpvsBalancer, present_routes
 from swarmlet.network.netfilter.iptables import Iptables
 from swarmlet.network.netlink import ipvs as ipvs_netlink
@@ -52,7 +53,7 @@ def lower_timeout() -> None:
 class TestIpvs(BalancerConformance):
     @staticmethod
     def make() -> Balancer:
-        return IpvsBalancer()
+        return WithForwarded(IpvsBalancer())
 
     @staticmethod
     def idle_seconds() -> list[int]:

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.virtual_services import Address, Balancer, VirtualService
-from tests.network.hosts import SCTP, TCP, UDP, Client, Segment, again, give_up_soon, segment
+from tests.network.hosts import SCTP, TCP, UDP, Client, Segment, again, give_up_soon, ip_batch, segment
 
 VIP = "10.99.0.100"
 OTHER_VIP = "10.99.0.101"
 PORT = 8080
 IN_IPV6 = {VIP: "fd00:99::100", OTHER_VIP: "fd00:99::101"}
+_TUNNEL_IN_IPV6 = ("fd00:43::1/64 nodad", "fd00:43::2/64 nodad")
+_MASQUERADE = """
+add table FAMILY vpn
+add chain FAMILY vpn out { type nat hook postrouting priority 100; }
+add rule FAMILY vpn out iifname "tunnel" masquerade
+"""
 
 
 class Bench:
@@ -52,6 +61,29 @@ class Bench:
 
     def who(self, times: int = 1, *, vip: str = VIP, port: int = PORT, protocol: int = TCP) -> list[str]:
         return [self.client.send_request(self.at(vip), port, protocol)[0] for _ in range(times)]
+
+    @contextmanager
+    def tunnel(self) -> Iterator[Client]:
+        """Makes the caller a router that masquerades, as a VPN server is, and gives a client behind it."""
+        near, far = ("172.31.43.1/24", "172.31.43.2/24") if self.version == 4 else _TUNNEL_IN_IPV6
+        family, forwarding = (
+            ("ip", "ipv4/ip_forward") if self.version == 4 else ("ip6", "ipv6/conf/all/forwarding")
+        )
+        own = self.caller.namespace.path.name
+        with segment("far") as other:
+            name = other.hosts["far"].namespace.path.name
+            link = f"link add tunnel type veth peer client netns {name}"
+            ip_batch(own, [link, f"addr add {near} dev tunnel", "link set tunnel up"])
+            route = f"route add default via {near.partition('/')[0]}"
+            ip_batch(name, ["link del eth0", f"addr add {far} dev client", "link set client up", route])
+            self.caller.run(lambda: Path("/proc/sys/net", forwarding).write_text("1"))
+            with closing(self.caller.run(Nft)) as nft:
+                self.caller.run(lambda: nft.run(_MASQUERADE.replace("FAMILY", family)))
+                try:
+                    yield Client(other.hosts["far"])
+                finally:
+                    self.caller.run(lambda: nft.remove(f"{family} vpn"))
+                    ip_batch(own, ["link del tunnel"])
 
 
 class BalancerConformance:
@@ -124,6 +156,24 @@ class BalancerConformance:
         bench.sync(bench.service("caller", "one"))
 
         assert sorted(bench.who(4)) == ["caller", "caller", "one", "one"]
+
+    def test_what_the_caller_forwards_is_balanced_as_its_own_packets_are(self, bench: Bench) -> None:
+        bench.serve("one", "two")
+        bench.serve("one", protocol=UDP)
+        vip, caller = bench.at(VIP), str(bench.address("caller"))
+        with bench.tunnel() as client:
+            bench.sync(bench.service("one", "two"), bench.service(vip=OTHER_VIP))
+
+            assert {client.send_request(vip, PORT) for _ in range(4)} == {("one", caller), ("two", caller)}
+            assert client.pings(vip)
+            with pytest.raises(ConnectionRefusedError):
+                client.connect(bench.at(OTHER_VIP), PORT)
+            with client.connect(vip, PORT) as held:
+                first = again(held)[0]
+                bench.sync(bench.service("one", draining=("two",)))
+                assert again(held)[0] == first
+            assert {client.send_request(vip, PORT, each)[0] for each in (TCP, TCP, UDP)} == {"one"}
+            assert bench.who() == ["one"]
 
     def test_the_address_answers_a_ping_also_without_a_backend(self, bench: Bench) -> None:
         bench.sync(bench.service("one"), bench.service(vip=OTHER_VIP))

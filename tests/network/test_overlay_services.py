@@ -46,6 +46,19 @@ REMOVE_INTERFACE = r"""
 inside="nsenter --net --target $(docker inspect -f '{{{{.State.Pid}}}}' {container})" &&
 name=$($inside ip -o -4 addr | grep -o 'eth[0-9]* *inet 10\.' | cut -d' ' -f1) && $inside ip link del "$name"
 """
+BEHIND_A_TUNNEL = r"""
+pid=$(docker inspect -f '{{.State.Pid}}' $(docker ps -q -f name=db.1)) && ip netns add far
+trap 'ip netns del far' EXIT
+ip link add tunnel netns $pid type veth peer name client netns far
+nsenter -n -t $pid sh -ec 'ip address add 172.31.43.1/24 dev tunnel; ip link set tunnel up
+    echo 1 > /proc/sys/net/ipv4/ip_forward; iptables -t nat -A POSTROUTING -s 172.31.43.0/24 -j MASQUERADE'
+ip -n far address add 172.31.43.2/24 dev client; ip -n far link set client up
+ip -n far route add default via 172.31.43.1
+for each in 1 2 3; do
+    printf 'GET / HTTP/1.0\r\n\r\n' | ip netns exec far busybox nc -w 10 $0 80 | tail -n 1
+done
+"""
+"""As the client of a VPN server in the container of `db`."""
 SERVICE_LABEL = "com.docker.swarm.service.name"
 
 
@@ -123,6 +136,13 @@ def test_nodes_say_how_services_are_balanced(lab: Overlay) -> None:
     assert "Balancer:" in output
     assert "No overlays:" not in output
     assert ("No encryption:" in output) != has_esp()
+
+
+def test_what_a_container_forwards_reaches_a_service_address(lab: Overlay) -> None:
+    answered = lab.on("worker1", "sh", "-ec", BEHIND_A_TUNNEL, lab.virtual_ip()).split()
+
+    assert sorted(answered) == sorted(lab.answers("web", 3))
+    assert len(set(answered)) == len(NODES)
 
 
 @pytest.mark.skipif(has_esp(), reason="this kernel has ESP")

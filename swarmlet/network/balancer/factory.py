@@ -12,6 +12,7 @@ from typing import NamedTuple
 import structlog
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.balancer.forwarded import WithForwarded
 from swarmlet.network.balancer.ipvs import IpvsBalancer, has_ipvs_rules
 from swarmlet.network.balancer.nftables import (
     IPV4,
@@ -56,7 +57,8 @@ def choose_balancer(wanted: str = AUTO) -> Choice:
     nftables = partial(NftablesOfFamily, IPV4) if why_not else NftablesBalancer
 
     def ipvs() -> Balancer:
-        return IpvsBalancer() if why_not else DualStack(IpvsBalancer(), NftablesOfFamily(IPV6))
+        ipv4 = WithForwarded(IpvsBalancer())
+        return ipv4 if why_not else DualStack(ipv4, NftablesOfFamily(IPV6))
 
     def ipvs_first() -> Balancer:
         return ipvs() if has_settings() and not has_nftables_rules() else nftables()

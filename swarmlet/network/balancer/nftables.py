@@ -5,7 +5,8 @@
     pings        virtual IP -> the caller's own address
     unserved     virtual IPs without a backend, refused in a filter chain
 
-They are in the table `ip swarmlet`, and for IPv6 in `ip6 swarmlet` once that has services.
+They are in the table `ip swarmlet`, and for IPv6 in `ip6 swarmlet` once that has services. They apply to
+the container's own packets and to those that it forwards.
 
 There is one chain for each number of backends that occurs or is near, never one per service. Conntrack
 remembers where connections go: changes here do not move them, and those to a backend that is gone are reset.
@@ -28,6 +29,7 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, DualStack, VirtualService
 
 TABLE = "swarmlet"
+FORWARDED_TABLE = "swarmlet_forwarded"
 PROTOCOLS = "{ tcp, udp, sctp }"
 
 
@@ -46,20 +48,28 @@ class Family:
 IPV4 = Family("ip", "ipv4_addr", "icmp type echo-request", "icmp")
 IPV6 = Family("ip6", "ipv6_addr", "icmpv6 type echo-request", "ipv6-icmp")
 
+_Place = tuple[str, str, str]
+"""The hook that balances some packets, the chain that refuses them, and its hook."""
+_OWN, _FORWARDED = ("output", "refuse", "output"), ("prerouting", "refuse_forwarded", "forward")
 
-def _base(family: Family) -> str:
-    table, type_, to = f"{family.table} {TABLE}", family.type, f"{family.table} daddr"
-    return f"""
+
+def _base(family: Family, name: str, places: Iterable[_Place]) -> str:
+    table, type_, to = f"{family.table} {name}", family.type, f"{family.table} daddr"
+    maps = f"""
 add map {table} services {{ type {type_} : verdict; }}
 add map {table} pings {{ type {type_} : {type_}; }}
 add set {table} unserved {{ type {type_}; }}
-add chain {table} output {{ type nat hook output priority -100; policy accept; }}
-add rule {table} output meta l4proto {PROTOCOLS} {to} vmap @services
-add rule {table} output {family.ping} dnat to {to} map @pings
-add chain {table} refuse {{ type filter hook output priority 0; policy accept; }}
-add rule {table} refuse {to} @unserved meta l4proto tcp reject with tcp reset
-add rule {table} refuse {to} @unserved meta l4proto != {family.pings} reject
 """
+    return maps + "".join(
+        f"""add chain {table} {hook} {{ type nat hook {hook} priority -100; policy accept; }}
+add rule {table} {hook} meta l4proto {PROTOCOLS} {to} vmap @services
+add rule {table} {hook} {family.ping} dnat to {to} map @pings
+add chain {table} {refuse} {{ type filter hook {filter_hook} priority 0; policy accept; }}
+add rule {table} {refuse} {to} @unserved meta l4proto tcp reject with tcp reset
+add rule {table} {refuse} {to} @unserved meta l4proto != {family.pings} reject
+"""
+        for hook, refuse, filter_hook in places
+    )
 
 
 class NftablesBalancer(DualStack):
@@ -76,10 +86,15 @@ class NftablesOfFamily:
 
     name = "nftables"
 
-    def __init__(self, family: Family, nft: Nft | None = None) -> None:
-        """`nft`: as for `RuleTable`. Raises FailedPrecondition without the library."""
+    def __init__(self, family: Family, nft: Nft | None = None, *, only_forwarded: bool = False) -> None:
+        """`nft`: as for `RuleTable`. Raises FailedPrecondition without the library.
+
+        `only_forwarded`: another balancer has the container's own packets.
+        """
+        name = FORWARDED_TABLE if only_forwarded else TABLE
         self._family = family
-        self._table = RuleTable[int, VirtualService](TABLE, _elements, family=family.table, nft=nft)
+        self._base = _base(family, name, [_FORWARDED] if only_forwarded else [_OWN, _FORWARDED])
+        self._table = RuleTable[int, VirtualService](name, _elements, family=family.table, nft=nft)
         self._services: dict[int, VirtualService] | None = None
         """By virtual IP as a number, since numbers are compared faster than addresses."""
         self._is_made = False
@@ -106,7 +121,8 @@ class NftablesOfFamily:
             desired[vip] = same if same is not None and same == service else service
         different = [vip for vip in known.keys() | desired.keys() if known.get(vip) is not desired.get(vip)]
         self._make_room_for([desired[vip] for vip in different if vip in desired])
-        commands = "\n".join((_base(self._family), *(_chain(self._family, size) for size in self._sizes)))
+        chains = (_chain(self._family, self._table.name, size) for size in self._sizes)
+        commands = "\n".join((self._base, *chains))
         repaired = self._table.write(commands, desired, verify=verify)
         self._services, self._is_made = desired, True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
@@ -154,8 +170,8 @@ def _backends(service: VirtualService) -> set[Address]:
     return {*service.active, *service.draining}
 
 
-def _chain(family: Family, size: int) -> str:
-    table, to = f"{family.table} {TABLE}", f"{family.table} daddr"
+def _chain(family: Family, name: str, size: int) -> str:
+    table, to = f"{family.table} {name}", f"{family.table} daddr"
     turns = f"{to} . numgen inc mod {size}"
     return (
         f"add map {table} backends_{size} {{ typeof {turns} : {to}; }}\n"

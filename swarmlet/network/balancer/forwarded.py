@@ -1,0 +1,112 @@
+"""Virtual IPs for the packets that a container forwards, on nodes that balance with IPVS.
+
+IPVS takes only packets from and to its own namespace. Steering others there would take a rule that every
+packet passes. So nftables balances them, with the table `ip swarmlet_forwarded`, and only in containers that
+are routers, such as VPN servers and engines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+from pyroute2.netlink.rtnl import RTMGRP_LINK
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.balancer.nftables import IPV4, NftablesOfFamily
+from swarmlet.network.netlink import conntrack
+from swarmlet.network.netlink.rtnetlink import attributes
+from swarmlet.network.traffic import Traffic
+from swarmlet.network.virtual_services import Address, Balancer, VirtualService
+
+_USUAL_INTERFACES = re.compile(
+    r"lo|eth\d+|(veth|swl)[0-9a-f]{7,}|(tunl|sit|gre|gretap|erspan|ip_vti|ip6_vti|ip6tnl|ip6gre)0"
+)
+"""The engine's, also before it has renamed them, and those that tunnel modules add to every namespace."""
+_COUNTERS = Path("/proc/thread-self/net/snmp")
+# linux/rtnetlink.h and linux/if_link.h
+_LINK_HEADERS_BYTES, _IFLA_IFNAME = 32, 3
+
+log = structlog.get_logger(__name__)
+
+
+class WithForwarded:
+    """Implements `network.virtual_services.Balancer` for IPv4. `own` balances the container's own packets."""
+
+    def __init__(self, own: Balancer) -> None:
+        self.name = own.name
+        self._own = own
+        self._forwarded: NftablesOfFamily | None = None
+        self._is_refused = False
+
+    def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
+        repaired = self._own.sync(services, verify=verify)
+        if self._forwarded is not None:
+            return repaired + self._forwarded.sync(services, verify=verify)
+        if services and not self._is_refused and _is_router():
+            self._begin(services)
+        return repaired
+
+    def traffic(self) -> Mapping[Address, Traffic]:
+        return self._own.traffic()
+
+    def remove(self) -> None:
+        self._own.remove()
+        if self._forwarded is not None:
+            self._forwarded.remove()
+
+    def close(self) -> None:
+        self._own.close()
+        if self._forwarded is not None:
+            self._forwarded.close()
+
+    def _begin(self, services: Sequence[VirtualService]) -> None:
+        try:
+            forwarded = NftablesOfFamily(IPV4, only_forwarded=True)
+            forwarded.sync(services)
+        except FailedPrecondition as error:
+            self._is_refused = True
+            log.warning("what a container forwards does not reach service addresses", reason=str(error))
+            return
+        self._forwarded = forwarded
+        # Clients that came before the rules would go on unbalanced.
+        conntrack.forget({each.address: [each.address] for each in services})
+
+
+class InterfaceWatch:
+    """Notices when a container makes an interface of its own, so that it need not wait for the next check."""
+
+    def __init__(self) -> None:
+        """Runs in the namespace's thread; the methods run on the event loop. Raises OSError."""
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
+        self._socket.bind((0, RTMGRP_LINK))
+
+    def start(self, made: Callable[[], object]) -> None:
+        """Calls `made` once at most."""
+        asyncio.get_running_loop().add_reader(self._socket, self._read, made)
+
+    def close(self) -> None:
+        """Idempotent."""
+        if self._socket.fileno() >= 0:
+            asyncio.get_running_loop().remove_reader(self._socket)
+            self._socket.close()
+
+    def _read(self, made: Callable[[], object]) -> None:
+        with suppress(OSError):
+            name = attributes(self._socket.recv(1 << 14), _LINK_HEADERS_BYTES).get(_IFLA_IFNAME, b"lo")
+            if not _USUAL_INTERFACES.fullmatch(name.rstrip(b"\0").decode(errors="replace")):
+                self.close()
+                made()
+
+
+def _is_router() -> bool:
+    """Whether the thread's namespace has an interface of its own, or has forwarded a packet."""
+    if not all(_USUAL_INTERFACES.fullmatch(name) for _, name in socket.if_nameindex()):
+        return True
+    names, values = (line.split() for line in _COUNTERS.read_text().splitlines()[:2])
+    return values[names.index("ForwDatagrams")] != "0"
