@@ -4,7 +4,8 @@ A service with a task on every node publishes up to eight ports: TCP and UDP, in
 with the client's address kept and without. `swarmlet service update` adds, changes and removes them,
 in an order that a seed gives. Every port is asked on every node from the end of the command that
 publishes it until the one begins that takes it away. With --runtime docker (root) nodes are hosts and
-the kernel publishes; with --runtime process the daemons do.
+the kernel publishes; with --runtime process the daemons do. With --ipv6 the hosts are asked at their IPv6
+addresses.
 
 Tasks are replaced for ports in host mode only. While they are, such ports are not asked: each belongs
 to one container.
@@ -29,7 +30,9 @@ from benchmarks.harness import Board, Report, create, fresh_lab, run, service_sp
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
+from swarmlet.lab.hosts import ipv6_of
 from swarmlet.lab.loadgen import LoadGenerator, Outcome
+from swarmlet.transport.addresses import join_address
 
 SERVICE = "ported"
 TARGET = 8000
@@ -124,6 +127,7 @@ class Changing:
     service_id: str
     rng: random.Random
     rate: float
+    hosts: Sequence[str]
     ports: dict[Port, LoadGenerator | Datagrams] = field(default_factory=dict)
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     """By kind of port."""
@@ -183,10 +187,9 @@ class Changing:
         self._note(port, await self.ports.pop(port).stop())
 
     def _client(self, port: Port) -> LoadGenerator | Datagrams:
-        hosts = [node.address for node in self.lab.layout.nodes]
         if port.protocol == "udp":
-            return Datagrams(hosts, port.number, rate=self.rate)
-        urls = [f"http://{host}:{port.number}/" for host in hosts]
+            return Datagrams(self.hosts, port.number, rate=self.rate)
+        urls = [f"http://{join_address(host, port.number)}/" for host in self.hosts]
         return LoadGenerator(urls, rate=self.rate, timeout=RESPONSE_TIMEOUT_SECONDS)
 
     def _note(self, port: Port, outcome: Outcome) -> None:
@@ -198,13 +201,17 @@ class Changing:
 
 
 @asynccontextmanager
-async def changing(lab: Lab, *, seed: int, rate: float, in_containers: bool) -> AsyncIterator[Changing]:
-    """The service with its first three ports, which are asked from here on."""
+async def changing(
+    lab: Lab, *, seed: int, rate: float, in_containers: bool, versions: Sequence[int] = (4,)
+) -> AsyncIterator[Changing]:
+    """The service with its first three ports, which are asked from here on, with these versions of IP."""
+    addresses = [node.address for node in lab.layout.nodes]
+    hosts = [each if version == 4 else ipv6_of(each) for version in versions for each in addresses]
     async with Board(lab) as board:
         service_id = await create(lab, _spec(in_containers=in_containers))
         nodes = len(lab.layout.nodes)
         await board.until(lambda: len(board.running(service_id)) == nodes)
-        made = Changing(lab, board, service_id, random.Random(seed), rate)
+        made = Changing(lab, board, service_id, random.Random(seed), rate, hosts)
         first = [next(made._numbers) for _ in range(3)]
         await made.update([], [Port(first[0]), Port(first[1], source="preserve"), Port(first[2], "udp")])
         made.replaced = 0
@@ -261,7 +268,13 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
     in_containers = options.runtime == "docker"
     lab_of = overlay_lab if in_containers else fresh_lab
     async with lab_of(managers=1, workers=2) as lab:
-        async with changing(lab, seed=options.seed, rate=options.rate, in_containers=in_containers) as made:
+        async with changing(
+            lab,
+            seed=options.seed,
+            rate=options.rate,
+            in_containers=in_containers,
+            versions=[6 if options.ipv6 else 4],
+        ) as made:
             for _ in range(options.changes):
                 await made.change()
     report.figure("changes of published ports", sum(made.changes.values()))
@@ -279,6 +292,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rate", type=float, default=15.0, help="requests per second to each port")
     parser.add_argument("--runtime", choices=("docker", "process"), default="docker")
+    parser.add_argument("--ipv6", action="store_true", help="needs --runtime docker")
     return run("port_changes", measure, parser)
 
 

@@ -119,6 +119,7 @@ class TableFile:
             list(known.services),
             {network.id: network for network in known.networks},
             {node.node_id: node for node in known.nodes},
+            publish_ipv6=known.publish_ipv6,
         )
 
     def save(self, table: EndpointTable) -> None:
@@ -127,6 +128,7 @@ class TableFile:
             services=table.services,
             networks=table.networks.values(),
             nodes=table.nodes.values(),
+            publish_ipv6=table.publish_ipv6,
         )
         try:
             _replace(self._path, bytes([len(self._boot_id)]) + self._boot_id + known.SerializeToString())

@@ -184,14 +184,15 @@ class TaskMachine:
             return
         status = self._next_status(state, message)
         if state == pb.TASK_STATE_RUNNING:
-            status.endpoint_addresses.extend(addresses)
-            for address in status.endpoint_addresses:
-                if address.host_ports:
-                    status.port_status.ports.extend(address.host_ports)
-                    address.ClearField("host_ports")
             ports = self.controller.port_status()
             if ports is not None:
                 status.port_status.CopyFrom(ports)
+            for port in (port for address in addresses for port in address.host_ports):
+                if port not in status.port_status.ports:
+                    status.port_status.ports.append(port)
+            status.endpoint_addresses.extend(each for each in addresses if not each.is_ipv6_only)
+            for address in status.endpoint_addresses:
+                address.ClearField("host_ports")
         self._publish(status)
 
     def _end(

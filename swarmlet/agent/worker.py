@@ -21,6 +21,7 @@ from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, insist
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
+from swarmlet.api.port_targets import with_ipv6_addresses
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, TaskResources
@@ -56,6 +57,7 @@ class Worker:
         self._networks: dict[str, pb.Network] = {}
         self._nodes: dict[str, pb.NodeAddress] = {}
         self._overlay_keys: pb.OverlayKeys | None = None
+        self._publish_ipv6 = False
         self.services_digest = self.nodes_digest = b""
         """The manager's digests of what it has told this node; see Assignments."""
         self._secrets: dict[str, pb.Secret] = {}
@@ -92,13 +94,13 @@ class Worker:
             self._keep(assignments)
             self._networks.clear()
             self._overlay_keys = None
+            self._publish_ipv6 = assignments.publish_ipv6
             self._secrets.clear()
             self._configs.clear()
         _update(self._secrets, assignments.removed_secret_ids, {s.id: s for s in assignments.secrets})
         _update(self._configs, assignments.removed_config_ids, {c.id: c for c in assignments.configs})
-        _update(
-            self._services, assignments.removed_service_ids, {s.service_id: s for s in assignments.services}
-        )
+        services = {s.service_id: with_ipv6_addresses(s) for s in assignments.services}
+        _update(self._services, assignments.removed_service_ids, services)
         for change in assignments.changed_services:
             entry = self._services.get(change.service_id)
             if entry is not None:
@@ -118,7 +120,11 @@ class Worker:
         for task_id in sorted(removed):
             self._remove(task_id)
         return EndpointTable(
-            list(self._services.values()), dict(self._networks), dict(self._nodes), self._overlay_keys
+            list(self._services.values()),
+            dict(self._networks),
+            dict(self._nodes),
+            self._overlay_keys,
+            publish_ipv6=self._publish_ipv6,
         )
 
     def _keep(self, assignments: pb.Assignments) -> None:

@@ -11,10 +11,45 @@ from collections.abc import Callable, Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.api.routes.spec import target_ports
 
+ALL_IPV6 = "::"
+_NOWHERE = "192.0.0.8"
+"""The IPv4 dummy address (RFC 7600), which no host has."""
+
 
 def routed_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
     """Those that every node publishes, once they have a number."""
     return [p for p in ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS and p.published_port]
+
+
+def is_ipv6_only(port: pb.PortConfig) -> bool:
+    return ":" in port.host_ip
+
+
+def ipv6_address(host_ip: str, *, publish_ipv6: bool) -> str:
+    """Where a port with this `host_ip` is published over IPv6, by the swarm's setting; empty: nowhere."""
+    if ":" in host_ip:
+        return host_ip
+    return ALL_IPV6 if publish_ipv6 and not host_ip else ""
+
+
+def hide_ipv6_addresses(service: pb.ServiceEndpoints) -> None:
+    """Prepares an entry for nodes: older versions fail on an IPv6 address, and must not publish the port."""
+    for port in filter(is_ipv6_only, service.ports):
+        service.ipv6_ports.append(port)
+        port.host_ip = _NOWHERE
+
+
+def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
+    """The entry as it was before `hide_ipv6_addresses`."""
+    if not service.ipv6_ports:
+        return service
+    addresses = {(port.protocol, port.published_port): port.host_ip for port in service.ipv6_ports}
+    restored = pb.ServiceEndpoints()
+    restored.CopyFrom(service)
+    restored.ClearField("ipv6_ports")
+    for port in restored.ports:
+        port.host_ip = addresses.get((port.protocol, port.published_port), port.host_ip)
+    return restored
 
 
 def targets_in_task(own: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:

@@ -27,7 +27,6 @@ from swarmlet.compose.limits import located
 
 PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _PORT_RANGE = re.compile(r"(?<![0-9])0*([0-9]{1,5})-0*([0-9]{1,5})(?![0-9])")
-_UNSPECIFIED = ("0.0.0.0", "::")
 NONE_AS_COMMAND = 'this runs a command NONE, which is never healthy: write ["NONE"], or disable: true'
 
 
@@ -258,7 +257,8 @@ def _long_port(port: pb.PortConfig) -> dict[str, Any]:
         "target": port.target_port,
         "published": port.published_port,
         "protocol": word_of(pb.PortProtocol, port.protocol),
-        "host_ip": "" if port.host_ip in _UNSPECIFIED else port.host_ip,
+        # "[::]:80:80" has always stood for all addresses here.
+        "host_ip": "" if port.host_ip == "::" else port.host_ip,
     }
     return {key: value for key, value in found.items() if value}
 

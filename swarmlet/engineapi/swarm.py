@@ -33,6 +33,7 @@ async def update(request: web.Request) -> web.Response:
     _check_own_settings(requested.spec, current)
     # Docker's clients do not know these, and leave them out of what they send back.
     requested.spec.allowed_privileges[:] = current.allowed_privileges
+    requested.spec.publish_ipv6 = current.publish_ipv6
     requested.spec.orchestration.rebalance = current.orchestration.rebalance
     requested.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
     if current.HasField("image_cleanup") and not requested.spec.HasField("image_cleanup"):
@@ -49,6 +50,7 @@ def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
     desired, present = spec.orchestration, current.orchestration
     for name, flag_name, is_changed in (
         ("AllowedPrivileges", "--allow", spec.allowed_privileges not in ([], current.allowed_privileges)),
+        ("PublishIPv6", "--publish-ipv6", spec.publish_ipv6 and not current.publish_ipv6),
         ("Rebalance", "--rebalance", desired.rebalance and not present.rebalance),
         ("PinVolumes", "--pin-volumes", desired.pin_volumes and not present.pin_volumes),
     ):

@@ -7,7 +7,7 @@ is left of them when their processes are gone. All processes carry the markers t
 into their environment.
 
 One link leads from the switch into the machine's own namespace, so that clients there reach every
-host at its address; packets to anywhere else have no route.
+host at its addresses; packets to anywhere else have no route.
 
 Used by the lab and by the measurements of other products. Needs root. Blocking.
 """
@@ -24,7 +24,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
@@ -116,6 +116,7 @@ def start_switch(
         peer = ("peer", "name", "machine", "netns", str(process.pid))
         _ip(["link", "add", machine_link, "type", "veth", *peer])
         _ip(["addr", "add", f"{address}/{PREFIX_LENGTH}", "dev", machine_link])
+        _add_ipv6(str(address), machine_link)
         _ip(["link", "set", machine_link, "up"])
         _ip(["link", "set", "machine", "master", _BRIDGE, "up"], inside=process.pid)
     return process.pid
@@ -310,7 +311,20 @@ def plug(host: Host, switch: int, first: int, state: str) -> None:
     _ip(["link", "set", host.name, "master", _BRIDGE, state], inside=switch)
     _ip(["link", "set", "lo", "up"], inside=first)
     _ip(["addr", "add", f"{host.address}/{PREFIX_LENGTH}", "dev", _LINK], inside=first)
+    _add_ipv6(host.address, _LINK, inside=first)
     _ip(["link", "set", _LINK, "up"], inside=first)
+
+
+def ipv6_of(address: str) -> str:
+    """The IPv6 address of the host, or the machine, with this IPv4 address: fd00:192:168:220::1."""
+    network, _, number = address.rpartition(".")
+    return str(IPv6Address(f"fd00:{network.replace('.', ':')}::{number}"))
+
+
+def _add_ipv6(address: str, link: str, inside: int = 0) -> None:
+    # A machine without IPv6 has hosts without it.
+    with contextlib.suppress(FailedPrecondition):
+        _ip(["addr", "add", f"{ipv6_of(address)}/64", "dev", link, "nodad"], inside=inside)
 
 
 def _ip(words: Sequence[str], inside: int = 0) -> None:

@@ -24,6 +24,8 @@ from swarmlet.api.networks import ENGINE_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
+from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
+from swarmlet.network.ingress.ipv6_returns import has_ipv6
 from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
@@ -40,7 +42,14 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Balancer
 from swarmlet.util.task_set import cancel
 
-__all__ = ["KernelDataplane", "can_encrypt", "can_overlay", "remove_former_nodes"]
+__all__ = [
+    "ContainerDialer",
+    "KernelDataplane",
+    "can_encrypt",
+    "can_overlay",
+    "has_ipv6",
+    "remove_former_nodes",
+]
 
 REPAIR_SECONDS = 5.0
 UNTOLD = "no manager has told this node of its networks yet"
@@ -127,6 +136,8 @@ class KernelDataplane:
         for joined in self._attachments.all():
             if joined.sandbox and is_sandbox(Path(joined.sandbox)):
                 self._sandboxes.enter(joined)
+        if remembered is not None:
+            await self._ports.resume(remembered)
         self._repairing = asyncio.create_task(self._keep_repaired())
 
     async def apply(self, table: EndpointTable) -> None:
@@ -167,7 +178,7 @@ class KernelDataplane:
 
     def errors(self) -> Sequence[str]:
         error = self._reconciler.error
-        return [*([error] if error else []), *self._ports.embedded.errors()]
+        return [*([error] if error else []), *self._ports.errors()]
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Reports what is wrong, for a manager. Takes some seconds."""

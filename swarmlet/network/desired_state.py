@@ -53,6 +53,7 @@ class _OnNetwork:
     """What its published ports lead to in a task."""
     other_targets: Mapping[IPv4Address, frozenset[TargetPort]]
     """The same for tasks from before an update, by their addresses."""
+    ports: Sequence[pb.PortConfig]
 
 
 @dataclass(frozen=True)
@@ -152,10 +153,15 @@ class DesiredState:
 
         `service_id`: finds the ports of a task that is not in the table yet; empty if unknown.
         """
-        for service in self._services.get(self.table.ingress_id, ()):
-            if service.service_id == service_id or (not service_id and address in service.named.members):
-                return service.other_targets.get(address, service.targets)
-        return frozenset()
+        service = self._on_ingress(address, service_id)
+        return frozenset() if service is None else service.other_targets.get(address, service.targets)
+
+    def preserves_ipv6(self, node_id: str, address: IPv4Address, service_id: str) -> bool:
+        """Whether that task, on this node, is to see the addresses of IPv6 clients."""
+        service, node = self._on_ingress(address, service_id), self.table.nodes.get(node_id)
+        if service is None or node is None:
+            return False
+        return node.ingress_ipv6 and self.table.preserves_ipv6(service.ports)
 
     def draining(self, node_id: str) -> set[IPv4Address]:
         """The addresses of the node's tasks that keep their connections and get no new ones."""
@@ -166,6 +172,12 @@ class DesiredState:
             for node, address in service.draining
             if node == node_id
         }
+
+    def _on_ingress(self, address: IPv4Address, service_id: str) -> _OnNetwork | None:
+        for service in self._services.get(self.table.ingress_id, ()):
+            if service.service_id == service_id or (not service_id and address in service.named.members):
+                return service
+        return None
 
     def _peers(self, network: pb.Network, vteps: Mapping[str, IPv4Address | None]) -> Iterator[OverlayPeer]:
         for service in self._services.get(network.id, ()):
@@ -241,6 +253,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 for t in here
                 if t.endpoint.ports or t.endpoint.HasField("own_routes")
             },
+            ports=service.ports,
         )
 
 

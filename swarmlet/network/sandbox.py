@@ -17,9 +17,11 @@ from typing import TypeVar
 import structlog
 
 from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.network.balancer.forwarded import InterfaceWatch
 from swarmlet.network.dns.container import ContainerNames
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream
+from swarmlet.network.ingress.ipv6_returns import Ipv6ReturnPaths
 from swarmlet.network.ingress.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
 from swarmlet.network.ingress.policy_routing import ReturnPaths
 from swarmlet.network.netlink.links import list_links
@@ -55,6 +57,8 @@ class SandboxSpec:
     See `network.ingress.policy_routing`."""
     target_ports: Collection[TargetPort] = ()
     """The only ports at which it answers on the ingress network."""
+    preserves_ipv6: bool = False
+    """Whether it should see the addresses of IPv6 clients too. See `network.ingress.ipv6_returns`."""
 
 
 class Sandbox:
@@ -88,6 +92,8 @@ class Sandbox:
         self._namespace: Namespace | None = None
         self._balancer: Balancer | None = None
         self._return_paths: ReturnPaths | None = None
+        self._ipv6_paths: Ipv6ReturnPaths | None = None
+        self._interfaces: InterfaceWatch | None = None
         self._filter: NftablesFilter | IptablesFilter | None = None
         self._counted: Mapping[Address, Traffic] = {}
         self._beginnings = 0
@@ -130,6 +136,19 @@ class Sandbox:
             await self._leave(namespace)
             raise
         self._namespace = namespace
+
+    async def watch_interfaces(self, made: Callable[[], object]) -> None:
+        """Calls `made` when the container first makes an interface, if its balancer needs a sync for that."""
+        namespace = self._namespace
+        if namespace is None or self._balancer is None or self._balancer.name != "ipvs":
+            return
+        # Without it, the next check for repairs finds the interface.
+        with suppress(OSError):
+            self._interfaces = await namespace.run(InterfaceWatch)
+            if self._namespace is namespace:
+                self._interfaces.start(made)
+            else:
+                self._interfaces.close()
 
     async def sync(self, desired: Callable[[], SandboxSpec], *, verify: bool) -> Mapping[str, int]:
         """Calls `desired` in another thread. Raises BalancerFailed when the kernel refuses.
@@ -214,6 +233,8 @@ class Sandbox:
 
     async def _leave(self, namespace: Namespace) -> None:
         """Closes all sockets there, since one would keep the namespace alive, with all its interfaces."""
+        if self._interfaces is not None:
+            self._interfaces.close()
         await self._names.close()
         await namespace.run(self._let_go)
         await asyncio.to_thread(namespace.close)
@@ -250,10 +271,10 @@ class Sandbox:
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
     def _let_go(self) -> None:
-        for held in (self._balancer, self._return_paths, self._filter):
+        for held in (self._balancer, self._return_paths, self._ipv6_paths, self._filter):
             if held is not None:
                 held.close()
-        self._balancer = self._return_paths = self._filter = None
+        self._balancer = self._return_paths = self._ipv6_paths = self._filter = None
         self._names.let_go()
 
     def _isolate(self, desired: SandboxSpec, *, verify: bool) -> int:
@@ -269,7 +290,12 @@ class Sandbox:
             return 0
         if self._return_paths is None:
             self._return_paths = ReturnPaths(desired.ingress_address.ip)
-        return self._return_paths.sync(desired.ways_back, verify=verify)
+        repaired = self._return_paths.sync(desired.ways_back, verify=verify)
+        if self._ipv6_paths is None and desired.preserves_ipv6:
+            self._ipv6_paths = Ipv6ReturnPaths(desired.ingress_address.ip)
+        if self._ipv6_paths is not None:
+            repaired += self._ipv6_paths.sync(desired.ways_back, desired.target_ports, verify=verify)
+        return repaired
 
     def _clear(self) -> None:
         if self._balancer is not None:

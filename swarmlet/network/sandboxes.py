@@ -182,7 +182,12 @@ class Sandboxes:
             await sandbox.clear()
         elif current is not sandbox:
             await sandbox.close()
-        elif self.intended is not None:
+        else:
+            await sandbox.watch_interfaces(lambda: self._background.begin(self._first_sync(sandbox)))
+            await self._first_sync(sandbox)
+
+    async def _first_sync(self, sandbox: Sandbox) -> None:
+        if self.intended is not None:
             await sandbox.begin(partial(self._desired_in, sandbox))
 
     async def _sync_one(self, sandbox: Sandbox, *, verify: bool) -> Mapping[str, int]:
@@ -205,7 +210,13 @@ class Sandboxes:
         if joined is None or joined.service_id == ENGINE_ROUTER:
             return SandboxSpec(services)
         own = IPv4Interface(joined.address)
-        return SandboxSpec(services, own, desired.ways_back, desired.target_ports(own.ip, joined.service_id))
+        return SandboxSpec(
+            services,
+            own,
+            desired.ways_back,
+            desired.target_ports(own.ip, joined.service_id),
+            desired.preserves_ipv6(self._node_id, own.ip, joined.service_id),
+        )
 
 
 class VipTraffic:

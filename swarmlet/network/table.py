@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from swarmlet.api import pb
+from swarmlet.api.port_targets import ipv6_address
 
 T = TypeVar("T")
 
@@ -28,11 +29,18 @@ class EndpointTable:
     their kernel are listed, and only they are told."""
     overlay_keys: pb.OverlayKeys | None = field(default=None, repr=False)
     """The keys of encrypted networks; None: not known (yet). Never stored on disk."""
+    publish_ipv6: bool = False
+    """Whether ports that are published on all addresses are published on those of IPv6 too."""
 
     @property
     def ingress_id(self) -> str:
         """The ingress network's id; empty without one."""
         return next((network.id for network in self.networks.values() if network.spec.ingress), "")
+
+    def preserves_ipv6(self, ports: Iterable[pb.PortConfig]) -> bool:
+        """Whether one of these ports has source=preserve and is published over IPv6."""
+        preserving = (port for port in ports if port.source == pb.PORT_SOURCE_PRESERVE)
+        return any(ipv6_address(port.host_ip, publish_ipv6=self.publish_ipv6) for port in preserving)
 
 
 class ServiceReader(Generic[T]):

@@ -144,6 +144,7 @@ class NodeNetwork:
     """Why tasks cannot be on encrypted ones."""
     balancer: str = field(init=False, default="")
     """How services are balanced if tasks can be on overlay networks."""
+    _ingress_ipv6: bool = field(init=False, default=False)
     known: Mapping[str, pb.Network] = field(init=False, default_factory=dict)
     """The networks of the newest table, by id."""
     _standalone_networks: StandaloneNetworks | None = field(init=False, default=None)
@@ -169,6 +170,7 @@ class NodeNetwork:
             self.runtime.follow_volumes(self.standalone_changed)
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
+                self.runtime.ingress_ipv6 = self._ingress_ipv6
                 self.runtime.overlay_key_use = self._plane.key_use
                 self.runtime.recovery.start(self._plane.task_addresses)
         if self.without_overlays:
@@ -192,7 +194,7 @@ class NodeNetwork:
         if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._standalone_networks.offer(table.networks)
-        await self._chosen.apply(table)
+        await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
 
     async def guests(self) -> Sequence[pb.Guest]:
         """The containers on the cluster's networks here that do not belong to a task."""
@@ -311,6 +313,9 @@ class NodeNetwork:
         self._chosen = self._plane = plane
         self.known = {} if remembered is None else remembered.networks
         self.balancer = name
+        self._ingress_ipv6 = balances_ipv6 and kernel.has_ipv6()
+        self._task_ports.dialer_of = kernel.ContainerDialer
+        await self._task_ports.publish_ipv6(remembered is not None and remembered.publish_ipv6)
         return ""
 
     def _own_address(self) -> IPv4Address | None:

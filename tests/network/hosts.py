@@ -37,6 +37,12 @@ def can_make_namespaces() -> bool:
     return os.geteuid() == 0 and Path("/run/netns").parent.is_dir()
 
 
+def has_ipv6() -> bool:
+    """Whether this machine's new interfaces get it."""
+    setting = Path("/proc/sys/net/ipv6/conf/default/disable_ipv6")
+    return setting.exists() and setting.read_text().strip() == "0"
+
+
 def ip(*words: str) -> None:
     done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"ip {' '.join(words)}: {done.stderr}"

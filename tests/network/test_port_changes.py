@@ -16,10 +16,12 @@ from swarmlet.lab import hosts
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
 from tests.engine.engine import EngineMissing, root_file_system
+from tests.network.hosts import has_ipv6
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
 
 CHANGES = 5
+VERSIONS = (4, 6) if has_ipv6() else (4,)
 FORGET = """
 in_ingress() { nsenter --net=$(echo /run/netns/*-ingress) "$@"; }
 forget() { in_ingress nft flush map ip swarmlet_ingress ports; }
@@ -38,7 +40,7 @@ async def service() -> AsyncIterator[Changing]:
         pytest.skip(str(reason))
     async with (
         overlay_lab(managers=1, workers=1) as lab,
-        changing(lab, seed=3, rate=10, in_containers=True) as made,
+        changing(lab, seed=3, rate=20, in_containers=True, versions=VERSIONS) as made,
     ):
         yield made
 

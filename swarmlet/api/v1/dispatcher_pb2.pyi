@@ -580,6 +580,7 @@ class ServiceEndpoints(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    IPV6_PORTS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     service_name: _builtins.str
     mode: _specs_pb2.EndpointMode.ValueType
@@ -597,6 +598,10 @@ class ServiceEndpoints(_message.Message):
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
         """Every node is told of a service that has some. Routers reach its tasks on the ingress network."""
 
+    @_builtins.property
+    def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
+        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `api/port_targets.py`."""
+
     def __init__(
         self,
         *,
@@ -608,10 +613,11 @@ class ServiceEndpoints(_message.Message):
         mode: _specs_pb2.EndpointMode.ValueType = ...,
         stack: _builtins.str = ...,
         routes: _abc.Iterable[_specs_pb2.Route] | None = ...,
+        ipv6_ports: _abc.Iterable[_specs_pb2.PortConfig] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "ipv6_ports", b"ipv6_ports", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -657,21 +663,25 @@ class NodeAddress(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     INGRESS_ADDRESS_FIELD_NUMBER: _builtins.int
+    INGRESS_IPV6_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """The host that the node's VXLAN packets are sent to."""
     ingress_address: _builtins.str
     """Of the node itself on the ingress network, with prefix length; empty while it has none."""
+    ingress_ipv6: _builtins.bool
+    """As in EngineDescription."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         address: _builtins.str = ...,
         ingress_address: _builtins.str = ...,
+        ingress_ipv6: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -757,6 +767,7 @@ class Assignments(_message.Message):
     KEPT_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     KEEPS_NODES_FIELD_NUMBER: _builtins.int
     ROUTER_FIELD_NUMBER: _builtins.int
+    PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     complete: _builtins.bool
     """Replaces everything; otherwise only what is named changes."""
@@ -764,6 +775,8 @@ class Assignments(_message.Message):
     """Of the services, and of the nodes, that all nodes are told, as they are after this. Not there: as before."""
     nodes_digest: _builtins.bytes
     keeps_nodes: _builtins.bool
+    publish_ipv6: _builtins.bool
+    """When complete: as in ClusterSpec."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Task]: ...
     @_builtins.property
@@ -830,10 +843,11 @@ class Assignments(_message.Message):
         kept_service_ids: _abc.Iterable[_builtins.str] | None = ...,
         keeps_nodes: _builtins.bool = ...,
         router: Global___RouterAssignments | None = ...,
+        publish_ipv6: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["overlay_keys", b"overlay_keys", "router", b"router"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_keys", b"overlay_keys", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_keys", b"overlay_keys", "publish_ipv6", b"publish_ipv6", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1387,6 +1401,7 @@ class PortProbe(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     REFUSED_BY_TASKS_FIELD_NUMBER: _builtins.int
     IS_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    IPV6_MASQUERADED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     answered: _builtins.bool
     error: _builtins.str
@@ -1395,6 +1410,8 @@ class PortProbe(_message.Message):
     """The node leads to the service's tasks, and there nothing listens on the target port."""
     is_elsewhere: _builtins.bool
     """It is published on an address that the node does not have."""
+    ipv6_masqueraded: _builtins.str
+    """With source=preserve: why some task sees the node instead of clients that come over IPv6."""
     @_builtins.property
     def port(self) -> _specs_pb2.PortConfig:
         """As the node has it."""
@@ -1408,10 +1425,11 @@ class PortProbe(_message.Message):
         error: _builtins.str = ...,
         refused_by_tasks: _builtins.bool = ...,
         is_elsewhere: _builtins.bool = ...,
+        ipv6_masqueraded: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["port", b"port"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "error", b"error", "is_elsewhere", b"is_elsewhere", "port", b"port", "refused_by_tasks", b"refused_by_tasks", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "error", b"error", "ipv6_masqueraded", b"ipv6_masqueraded", "is_elsewhere", b"is_elsewhere", "port", b"port", "refused_by_tasks", b"refused_by_tasks", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

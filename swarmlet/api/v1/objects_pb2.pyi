@@ -669,6 +669,7 @@ class EngineDescription(_message.Message):
     WORN_OVERLAY_KEY_FIELD_NUMBER: _builtins.int
     SUBNETS_FIELD_NUMBER: _builtins.int
     CONFIG_NETWORKS_FIELD_NUMBER: _builtins.int
+    INGRESS_IPV6_FIELD_NUMBER: _builtins.int
     engine_version: _builtins.str
     runtime: _builtins.str
     """Which runtime::Runtime runs the tasks: "docker", "process" or "simulated"."""
@@ -684,6 +685,8 @@ class EngineDescription(_message.Message):
     """Clock of the overlay key that this node has sent half as many packets with to some other
     as can be sent with one; 0: none.
     """
+    ingress_ipv6: _builtins.bool
+    """Tasks here can take connections over IPv6 on the ingress network."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -710,10 +713,11 @@ class EngineDescription(_message.Message):
         worn_overlay_key: _builtins.int = ...,
         subnets: _abc.Iterable[_builtins.str] | None = ...,
         config_networks: _abc.Iterable[_builtins.str] | None = ...,
+        ingress_ipv6: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "config_networks", b"config_networks", "engine_version", b"engine_version", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "config_networks", b"config_networks", "engine_version", b"engine_version", "ingress_ipv6", b"ingress_ipv6", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1672,10 +1676,16 @@ class EndpointAddress(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
     HOST_PORTS_FIELD_NUMBER: _builtins.int
+    IS_IPV6_ONLY_FIELD_NUMBER: _builtins.int
+    SANDBOX_FIELD_NUMBER: _builtins.int
     protocol: _specs_pb2.PortProtocol.ValueType
     target_port: _builtins.int
     address: _builtins.str
     port: _builtins.int
+    is_ipv6_only: _builtins.bool
+    """As `host_ports`: the engine publishes them, but perhaps not on IPv6. Other nodes do not need the address."""
+    sandbox: _builtins.str
+    """With `is_ipv6_only`: the file that holds the container's network namespace."""
     @_builtins.property
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
         """Between a node's runtime and its network alone: what the node is to publish, in host mode, for a task
@@ -1690,10 +1700,12 @@ class EndpointAddress(_message.Message):
         address: _builtins.str = ...,
         port: _builtins.int = ...,
         host_ports: _abc.Iterable[_specs_pb2.PortConfig] | None = ...,
+        is_ipv6_only: _builtins.bool = ...,
+        sandbox: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host_ports", b"host_ports", "port", b"port", "protocol", b"protocol", "target_port", b"target_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host_ports", b"host_ports", "is_ipv6_only", b"is_ipv6_only", "port", b"port", "protocol", b"protocol", "sandbox", b"sandbox", "target_port", b"target_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1747,7 +1747,7 @@ class PortConfig(_message.Message):
     """0: chosen by the cluster from 30000-32767."""
     publish_mode: Global___PublishMode.ValueType
     host_ip: _builtins.str
-    """The only address of a host that the port is published on; empty: all."""
+    """The only address of a host that the port is published on; empty: all. "0.0.0.0" and "::": all of a family."""
     source: Global___PortSource.ValueType
     """In ingress mode only: in host mode the server sees the client anyway."""
     def __init__(
@@ -2505,9 +2505,12 @@ class ClusterSpec(_message.Message):
     ENCRYPTION_CONFIG_FIELD_NUMBER: _builtins.int
     ALLOWED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
+    PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     ROUTER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    publish_ipv6: _builtins.bool
+    """Ports that are published on all addresses are published on those of IPv6 too."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2545,12 +2548,13 @@ class ClusterSpec(_message.Message):
         encryption_config: Global___EncryptionConfig | None = ...,
         allowed_privileges: _abc.Iterable[_builtins.str] | None = ...,
         image_cleanup: Global___ImageCleanup | None = ...,
+        publish_ipv6: _builtins.bool = ...,
         acme: Global___ACMEConfig | None = ...,
         router: Global___RouterConfig | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "publish_ipv6", b"publish_ipv6", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

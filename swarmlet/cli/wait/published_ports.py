@@ -25,6 +25,7 @@ AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
 _OF_NODES = ("unpublished-port", "no-report")
 _OF_TASKS = "unserved-port"
+_WARNINGS = (_OF_TASKS, "masqueraded-port")
 
 
 class PortWaiter:
@@ -37,7 +38,7 @@ class PortWaiter:
         self.missing = ""
         """What does not answer yet."""
         self.warnings: Sequence[str] = ()
-        """Warnings that no task listens, which is not an error."""
+        """Warnings, such as that no task listens, which is not an error."""
         self.error: CliError | None = None
         """The nodes that have not answered for PUBLISHED_TIMEOUT_SECONDS, with their reasons."""
         endpoint = service.spec.endpoint_spec
@@ -75,11 +76,11 @@ class PortWaiter:
             service = client.get(pb.Service, service_id)
             if not (service.endpoint.ports or service.spec.endpoint_spec.ports):
                 return
-            faults, unserved = _send_request(client, service)
+            faults, warnings = _send_request(client, service)
+            unserved = [text for text, kind in warnings.items() if kind == _OF_TASKS]
             waited = time.monotonic() - began
             if not faults and (not unserved or running_seconds + waited >= LISTENING_TIMEOUT_SECONDS):
-                # Several nodes may report the same.
-                self.warnings = [f"Warning: {text}" for text in dict.fromkeys(unserved)]
+                self.warnings = [f"Warning: {text}" for text in warnings]
                 return
             if faults and waited >= PUBLISHED_TIMEOUT_SECONDS:
                 raise CliError("\n".join(faults))
@@ -88,10 +89,10 @@ class PortWaiter:
             pause_seconds = min(2 * pause_seconds, AGAIN_SECONDS_MAX)
 
 
-def _send_request(client: Client, service: pb.Service) -> tuple[list[str], list[str]]:
-    """The faults of nodes, and those of the service's tasks."""
+def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[str, str]]:
+    """The faults of nodes, and those of the service's tasks with their kinds, each once."""
     if service.HasField("endpoint") and service.endpoint.spec != service.spec.endpoint_spec:
-        return [f"service {service.spec.name} has not been given its published ports yet"], []
+        return [f"service {service.spec.name} has not been given its published ports yet"], {}
     request = pb.DiagnoseNetworksRequest(reference=service.id, published_ports=True)
     found: list[pb.NetworkFinding] = []
     for response in client.stream(client.control.DiagnoseNetworks, lambda: request):
@@ -100,5 +101,5 @@ def _send_request(client: Client, service: pb.Service) -> tuple[list[str], list[
     names = hostnames(client) if faults else {}
     return (
         [f"{names.get(finding.node_id, finding.node_id)}: {finding.text}" for finding in faults],
-        [f"{finding.text}; {finding.advice}" for finding in found if finding.kind == _OF_TASKS],
+        {f"{each.text}; {each.advice}": each.kind for each in found if each.kind in _WARNINGS},
     )

@@ -14,6 +14,8 @@ UNPUBLISHED = "unpublished-port"
 """A fault of the cluster: the port does not reach the service's tasks."""
 UNSERVED = "unserved-port"
 """A fault of the service: none of its tasks listens."""
+MASQUERADED = "masqueraded-port"
+"""A port with source=preserve whose tasks do not see the addresses of clients that come over IPv6."""
 _LOST = ("no answer within", os.strerror(errno.EHOSTUNREACH), os.strerror(errno.ENETUNREACH))
 """Words in nodes' reports for lost packets or answers."""
 _ADVICE = (
@@ -35,6 +37,8 @@ def port_findings(
                 # A datagram that is not refused was perhaps not answered either.
                 some = port.protocol == pb.PORT_PROTOCOL_TCP and any(probe.answered for probe in current)
                 yield _unserved(published, port, some=some)
+            for reason in dict.fromkeys(filter(None, (probe.ipv6_masqueraded for probe in current))):
+                yield _masqueraded(published, port, reason)
             for of in reported:
                 reason = _why_not(port, found[of.node_id])
                 if reason and not (found[of.node_id] is None and of.report.ports_left_out):
@@ -113,6 +117,17 @@ def _unserved(
         text=f"published port {_with_protocol(port, port.published_port)} leads to {published.name}, "
         f"where {nothing} on port {_with_protocol(port, port.target_port)}",
         advice="make the program listen there, on all addresses (0.0.0.0)",
+    )
+
+
+def _masqueraded(published: Published, port: pb.PortConfig, reason: str) -> pb.NetworkFinding:
+    return pb.NetworkFinding(
+        severity=pb.FINDING_SEVERITY_NOTE,
+        kind=MASQUERADED,
+        text=f"published port {_with_protocol(port, port.published_port)} of {published.name} has "
+        f"source=preserve, but for clients that come over IPv6 the server sees a node's address: {reason}",
+        advice=f"make the program listen on [::]:{port.target_port}, on nodes that have IPv6, "
+        "or publish the port on IPv4 only, with host_ip=0.0.0.0",
     )
 
 

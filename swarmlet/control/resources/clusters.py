@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.disks import validate_cleanup
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
@@ -44,6 +44,8 @@ class Clusters(ControlBase):
             if request.HasField("spec"):
                 if request.spec.orchestration.pin_volumes:
                     require_claims(transaction.view)
+                if request.spec.publish_ipv6 and not current.spec.publish_ipv6:
+                    require_feature("--publish-ipv6", IPV6_PORTS_LEVEL, transaction.view.feature_level)
                 validate_cluster_changes(request.spec, current.spec)
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)

@@ -9,9 +9,10 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import constraint_warnings
 from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
+from swarmlet.api.port_targets import is_ipv6_only
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
@@ -305,6 +306,8 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
 
 def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
+    if any(is_ipv6_only(p) and p.publish_mode == pb.PUBLISH_MODE_INGRESS for p in spec.endpoint_spec.ports):
+        require_feature("publishing a port on an IPv6 address", IPV6_PORTS_LEVEL, view.feature_level)
     if spec.task_template.placement.pin_volumes:
         require_claims(view)
     if spec.follow_image_ns:

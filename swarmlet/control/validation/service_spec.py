@@ -312,5 +312,11 @@ def _validate_publication(port: pb.PortConfig) -> None:
         raise InvalidArgument(
             f"EndpointSpec: invalid host IP {port.host_ip!r}: Must be an IP address"
         ) from None
-    if routed and address.version != 4:
-        raise InvalidArgument(f"EndpointSpec: invalid host IP {port.host_ip}: Must be IPv4 with ingress mode")
+    if routed and isinstance(address, ipaddress.IPv6Address):
+        if address.is_multicast or address.is_link_local or address.scope_id or address.ipv4_mapped:
+            raise InvalidArgument(
+                f"EndpointSpec: invalid host IP {port.host_ip}: "
+                "Must not be a multicast, link-local or IPv4-mapped address, or have a zone"
+            )
+        if port.protocol == pb.PORT_PROTOCOL_SCTP:
+            raise InvalidArgument(f"EndpointSpec: invalid host IP {port.host_ip}: Must be IPv4 with SCTP")

@@ -225,6 +225,9 @@ class Dispatcher:
                     self._send_terms()
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):
                         self._send_info()
+                    if change.differs(lambda cluster: cluster.spec.publish_ipv6):
+                        for each in self.sessions:
+                            each.everything_changed()
                     if change.differs(lambda cluster: cluster.overlay_keys):
                         # Nodes are told of the keys with the networks that need them.
                         encrypted = [n.id for n in self.store.view.networks if networks.is_encrypted(n)]

@@ -46,7 +46,7 @@ def ingress_filter() -> NftablesFilter | IptablesFilter:
 class NftablesFilter:
     def __init__(self) -> None:
         """Raises FailedPrecondition if the nftables library is not installed."""
-        self._table = RuleTable[TargetPort, TargetPort](TABLE, _elements)
+        self._table = RuleTable[TargetPort, TargetPort](TABLE, target_elements)
 
     def write(self, own: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False) -> int:
         """Opens these ports, and no others, at the task's address on the ingress network.
@@ -102,7 +102,7 @@ def _rules(own: IPv4Interface) -> str:
     return "\n".join(commands).replace(" ip TABLE ", f" ip {TABLE} ")
 
 
-def _elements(ports: Iterable[TargetPort]) -> Elements:
+def target_elements(ports: Iterable[TargetPort]) -> Elements:
     return {
         ElementKey("targets", (protocol(name, getattr(socket, f"IPPROTO_{name.upper()}")), port(number))): ()
         for name, number in ports

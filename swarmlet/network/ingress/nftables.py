@@ -106,6 +106,8 @@ def ingress_rules(
         f'add rule ip TABLE outgoing oifname "{link}" meta l4proto . th sport @sent',
         # No packets are meant for this namespace itself: those that still arrive have no backend.
         "add chain ip TABLE refuse { type filter hook input priority 0; }",
+        # But for the answers to the daemon's own sockets here, which serve IPv6 clients.
+        f'add rule ip TABLE refuse iifname "{interface}" ct direction reply accept',
         # Other nodes answer the probes of a diagnosis with these.
         "add rule ip TABLE refuse tcp flags & rst == rst accept",
         'add rule ip TABLE refuse iifname != "lo" meta l4proto tcp reject with tcp reset',

@@ -45,7 +45,7 @@ _ZONES = 0xFFFF
 _ZONE_SEED = 0x53574D4C
 """Any number, but always the same: a connection stays in its zone."""
 _PRIORITY = 1083
-_PROTOCOL = 83
+PROTOCOL = 83
 """Marks our rules and routes; no routing daemon has this number (linux/rtnetlink.h)."""
 _WHAT = "a return route to clients"
 _LAST_METRIC = 4_000_000
@@ -107,10 +107,12 @@ class ReturnPaths:
             self._stood = frozenset()
             with netlink(_WHAT) as kernel:
                 index, name, address = self._find_interface(kernel)
-                repaired = _set(_SETTINGS / name / "rp_filter", _LOOSE) + _set(_EARLY_DEMUX, "0")
+                repaired = write_setting(_SETTINGS / name / "rp_filter", _LOOSE) + write_setting(
+                    _EARLY_DEMUX, "0"
+                )
                 own, added = self._answers_from(kernel, index, nodes)
                 self._end = TaskEnd(name, address, own)
-                repaired += added + _write_routes(kernel, index, desired, known)
+                repaired += added + write_routes(kernel, index, desired, known)
             if not repaired and _seen() == seen:
                 self._stood = seen
         repaired += self._rules.write(self._end, desired, verify=verify)
@@ -144,7 +146,7 @@ class ReturnPaths:
         except NetlinkError:
             if nodes:
                 gateway = {"gateway": str(min(nodes)), "oif": index, "prefsrc": str(self._address)}
-                kernel.route("replace", dst="0.0.0.0/0", proto=_PROTOCOL, priority=_LAST_METRIC, **gateway)
+                kernel.route("replace", dst="0.0.0.0/0", proto=PROTOCOL, priority=_LAST_METRIC, **gateway)
             return None, int(bool(nodes))
         source = route.get_attr("RTA_PREFSRC")
         if route.get_attr("RTA_OIF") == index or source is None:
@@ -152,19 +154,21 @@ class ReturnPaths:
         return IPv4Address(source), 0
 
 
-def return_rules(end: TaskEnd) -> str:
+def marking_rules(interface: str, from_clients: str) -> list[str]:
     """Sends answers back to the node that their connection came through, by its mark.
+
+    `from_clients`: matches the packets whose source is preserved.
 
     To the task, two connections from the same port of a client through two nodes look the same, except for
     the node. So each node's incoming packets have a conntrack zone of their own. All answers share one zone,
     and conntrack gives the second connection another port there.
     """
-    arriving = f'iifname "{end.interface}"'
-    commands = [
+    arriving = f'iifname "{interface}"'
+    return [
         "add map ip TABLE nodes { type ether_addr : mark; }",
         # Before conntrack looks up the connection.
         "add chain ip TABLE zoned { type filter hook prerouting priority -300; }",
-        f"add rule ip TABLE zoned {arriving} ip saddr != {end.address.network} "
+        f"add rule ip TABLE zoned {arriving} {from_clients} "
         f"ct original zone set jhash ether saddr mod {_ZONES} seed {_ZONE_SEED:#x} offset 1",
         # It needs no rules: conntrack only looks for a free port if such a chain exists.
         "add chain ip TABLE arrived { type nat hook input priority 100; }",
@@ -174,6 +178,11 @@ def return_rules(end: TaskEnd) -> str:
         "add chain ip TABLE answering { type route hook output priority -150; }",
         "add rule ip TABLE answering ct direction reply ct mark != 0 meta mark set ct mark",
     ]
+
+
+def return_rules(end: TaskEnd) -> str:
+    arriving = f'iifname "{end.interface}"'
+    commands = marking_rules(end.interface, f"ip saddr != {end.address.network}")
     if end.own is not None:
         commands += [
             "add chain ip TABLE own { type nat hook prerouting priority -100; }",
@@ -223,7 +232,7 @@ def _nftables_can() -> bool:
 class IptablesReturns:
     """The same in iptables, with one rule per node, for connections that have no mark yet.
 
-    It has no conntrack zones, which not every kernel's iptables supports; `return_rules` says what they are
+    It has no conntrack zones, which not every kernel's iptables supports; `marking_rules` says what they are
     for.
     """
 
@@ -255,49 +264,58 @@ class IptablesReturns:
         """There is nothing to release."""
 
 
-def _write_routes(
-    kernel: IPRoute, index: int, desired: frozenset[IPv4Address], known: frozenset[IPv4Address] | None
+def write_routes(
+    kernel: IPRoute,
+    index: int,
+    desired: frozenset[IPv4Address],
+    known: frozenset[IPv4Address] | None,
+    family: int = AF_INET,
+    gateway_of: Callable[[IPv4Address], object] = lambda node: node,
 ) -> int:
-    """Writes the rules and their tables. Returns how many nodes of `known` had lost theirs."""
+    """Writes the rules and their tables. Returns how many nodes of `known` had lost theirs.
+
+    `gateway_of`: a node's address of that family.
+    """
     ruled = {
         IPv4Address(rule.get_attr("FRA_FWMARK") or 0)
-        for rule in kernel.get_rules(family=2)
-        if rule.get_attr("FRA_PROTOCOL") == _PROTOCOL
+        for rule in kernel.get_rules(family=family)
+        if (rule.get_attr("FRA_PROTOCOL"), rule.get_attr("FRA_PRIORITY")) == (PROTOCOL, _PRIORITY)
     }
     routed = {
         IPv4Address(route.get_attr("RTA_TABLE"))
-        for route in kernel.get_routes(family=2)
-        if route["proto"] == _PROTOCOL
+        for route in kernel.get_routes(family=family)
+        if route["proto"] == PROTOCOL
         and route.get_attr("RTA_TABLE") != _MAIN_TABLE
-        and route.get_attr("RTA_GATEWAY") == str(IPv4Address(route.get_attr("RTA_TABLE")))
+        and route.get_attr("RTA_GATEWAY") == str(gateway_of(IPv4Address(route.get_attr("RTA_TABLE"))))
         and index == route.get_attr("RTA_OIF")
     }
     for node in ruled - desired:
-        kernel.rule("del", **_rule(node))
+        kernel.rule("del", **_rule(node, family))
     for node in routed - desired:
-        kernel.flush_routes(family=2, table=int(node))
+        kernel.flush_routes(family=family, table=int(node))
     for node in desired - routed:
         kernel.route(
             "replace",
-            dst="0.0.0.0/0",
-            gateway=str(node),
+            family=family,
+            dst="0.0.0.0/0" if family == AF_INET else "::/0",
+            gateway=str(gateway_of(node)),
             oif=index,
             table=int(node),
-            proto=_PROTOCOL,
+            proto=PROTOCOL,
         )
     for node in desired - ruled:
-        kernel.rule("add", **_rule(node))
+        kernel.rule("add", **_rule(node, family))
     return len((known or frozenset()) & desired - (ruled & routed))
 
 
-def _rule(node: IPv4Address) -> dict[str, object]:
+def _rule(node: IPv4Address, family: int) -> dict[str, object]:
     return {
-        "family": 2,
+        "family": family,
         "priority": _PRIORITY,
         "fwmark": int(node),
         "fwmask": 0xFFFFFFFF,
         "table": int(node),
-        "FRA_PROTOCOL": _PROTOCOL,
+        "FRA_PROTOCOL": PROTOCOL,
     }
 
 
@@ -312,7 +330,7 @@ def _seen() -> frozenset[bytes]:
     return frozenset(dumped)
 
 
-def _set(setting: Path, value: str) -> int:
+def write_setting(setting: Path, value: str) -> int:
     """Returns 1 if it had another value."""
     try:
         if setting.read_text().strip() == value:

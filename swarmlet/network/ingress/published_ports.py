@@ -1,21 +1,26 @@
 """Published ports of a node that has the cluster's networks in its kernel.
 
-The kernel publishes what it can (`ingress.routing_mesh`). Services with a task on a node without the ingress
-network go through this process, as they do on such nodes.
+The kernel publishes what it can (`ingress.routing_mesh`), and this process the IPv6 side of those ports
+(`ingress.ipv6_ports`). Services with a task on a node without the ingress network go through this process, as
+they do on such nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import routed_ports
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.port_targets import is_ipv6_only, routed_ports
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forwards
+from swarmlet.network.ingress.ipv6_ports import Ipv6Ports
+from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.ingress.routing_mesh import (
     Attach,
@@ -49,6 +54,7 @@ class PublishedPorts:
     def __init__(self, node_id: str, attach: Attach, embedded: PortProxy) -> None:
         """`attach`: as for `Ingress`."""
         self.embedded = embedded
+        self.ipv6 = Ipv6Ports(Names.of(node_id).namespace)
         self._node_id = node_id
         self._attach = attach
         self._ingress: Ingress | None = None
@@ -71,6 +77,12 @@ class PublishedPorts:
         self._ingress = Ingress(self._node_id, self._attach, backend=backend)
         log.info("the kernel publishes ports", by=backend.name, reason=reason)
 
+    async def resume(self, table: EndpointTable) -> None:
+        """Serves IPv6 clients by a predecessor's last table, as the kernel does the others, until `sync`."""
+        if self._ingress is not None:
+            with suppress(SwarmletError, OSError):
+                await self._sync_ipv6(table, in_kernel(table), verify=False)
+
     async def sync(self, table: EndpointTable, *, verify: bool) -> int:
         """Updates what the kernel publishes. Returns as `Ingress.sync`.
 
@@ -82,8 +94,22 @@ class PublishedPorts:
         if ingress_id != self._ingress_id:
             self._ingress_id = ingress_id
             self._forwards = ServiceReader(lambda service: ingress_ports([service], ingress_id))
-        ports = {key: port for each in self._forwards.read(in_kernel(table)) for key, port in each.items()}
-        return await self._ingress.sync(own_place(table, self._node_id), ports, verify=verify)
+        services = in_kernel(table)
+        ports = {key: port for each in self._forwards.read(services) for key, port in each.items()}
+        try:
+            return await self._ingress.sync(own_place(table, self._node_id), ports, verify=verify)
+        finally:
+            await self._sync_ipv6(table, services, verify=verify)
+
+    async def _sync_ipv6(
+        self, table: EndpointTable, services: list[pb.ServiceEndpoints], *, verify: bool
+    ) -> None:
+        place = own_place(table, self._node_id)
+        await self.ipv6.sync(replace(table, services=services), place, verify=verify)
+
+    def errors(self) -> list[str]:
+        """Why this process cannot serve some ports at the moment."""
+        return [*self.embedded.errors(), *self.ipv6.errors()]
 
     async def apply(self, table: EndpointTable) -> None:
         """Updates the ports that this process publishes. Returns as `ServiceProxy.apply`."""
@@ -109,12 +135,14 @@ class PublishedPorts:
         """Stops publishing any ports."""
         self._reservation.replace(())
         await self.embedded.apply(EndpointTable())
+        await self.ipv6.close()
         if self._ingress is not None:
             await self._ingress.remove()
 
     async def close(self) -> None:
         """What the kernel publishes stays, for a successor to take over."""
         self._reservation.replace(())
+        await self.ipv6.close()
         if self._ingress is not None:
             self._ingress.close()
         await self.embedded.close()
@@ -141,8 +169,13 @@ async def probe_published(
     anywhere = from_here(str(address))
 
     async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        await send_over_ipv4(port, probe)
+        if probe.answered or probe.is_elsewhere:
+            await ports.ipv6.probe(port, probe)
+
+    async def send_over_ipv4(port: pb.PortConfig, probe: pb.PortProbe) -> None:
         requested = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
-        probe.is_elsewhere = not is_here(requested)
+        probe.is_elsewhere = is_ipv6_only(port) or not is_here(requested)
         if probe.is_elsewhere:
             return
         forward = forwards.get(str(PublishedPort(port.protocol, port.published_port)))

@@ -2,6 +2,7 @@
 
 Packets for a published port never reach a program on the host. Without the reservation, other servers, also
 those of `docker run --publish`, could start on such a port all the same, and would wait for clients in vain.
+On IPv6 this process listens on the ports anyway.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.api import pb
+from swarmlet.api.port_targets import is_ipv6_only
 from swarmlet.network.proxy.backends import ANYWHERE
 
 _KINDS: Final = {
@@ -28,7 +30,7 @@ class Reservation:
         desired = {
             (_KINDS[port.protocol], port.host_ip or ANYWHERE, port.published_port)
             for port in ports
-            if port.protocol in _KINDS
+            if port.protocol in _KINDS and not is_ipv6_only(port)
         }
         for each in self._sockets.keys() - desired:
             self._sockets.pop(each).close()

@@ -10,7 +10,7 @@ survive a change to IPVS, because conntrack has them; a change to nftables reset
 Called with everything that is published, at every change and every few seconds; compares it with what the
 kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
 back that `returnpaths` makes in their own namespace. The ingress network itself is an overlay, and ports
-published in host mode are the engine's.
+published in host mode are the engine's. Clients that come over IPv6 are served by `ipv6_ports`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.port_targets import routed_ports, with_targets
+from swarmlet.api.port_targets import is_ipv6_only, routed_ports, with_targets
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
 from swarmlet.network.ingress.ipvs import IPVS
@@ -61,21 +61,28 @@ Attach = Callable[[str, str], Awaitable[str]]
 into the network. Called when the ingress namespace has none, for example because it was deleted."""
 
 
-def ingress_ports(services: Iterable[pb.ServiceEndpoints], network_id: str) -> Forwards:
-    """What the endpoint table publishes, with the tasks' addresses on that network. Pure."""
+def ingress_ports(
+    services: Iterable[pb.ServiceEndpoints], network_id: str, *, with_ipv6_only: bool = False
+) -> Forwards:
+    """What the endpoint table publishes, with the tasks' addresses on that network. Pure.
+
+    `with_ipv6_only`: also the ports that have an IPv6 host address, without that address.
+    """
     found: dict[str, Forward] = {}
     for service in services:
         tasks = [
             (endpoint.state, address, target_of)
             for endpoint, target_of in with_targets(service)
-            if (address := _address_on(endpoint, network_id)) is not None
+            if (address := address_on(endpoint, network_id)) is not None
         ]
         for port in routed_ports(service.ports):
+            if is_ipv6_only(port) and not with_ipv6_only:
+                continue
             serving: dict[int, list[tuple[IPv4Address, int]]] = defaultdict(list)
             for state, address, target_of in tasks:
                 if (target := target_of(port)) is not None:
                     serving[state].append((address, target))
-            host_address = IPv4Address(port.host_ip or 0)
+            host_address = IPv4Address(0 if is_ipv6_only(port) else port.host_ip or 0)
             forward = Forward(
                 protocol=word_of(pb.PortProtocol, port.protocol),
                 number=port.published_port,
@@ -285,7 +292,7 @@ class Ingress:
                 to_tasks[port.number] = _staying(before, now)
         if by_link:
             await self._host.run(lambda: conntrack.forget_published(by_link, INNER_END.ip))
-            await self._namespace().run(lambda: conntrack.forget_ports(to_tasks))
+            await self._namespace().run(lambda: conntrack.forget_ports(to_tasks, INNER_END.ip))
 
     async def _reset_connections(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
         """Resets connections to tasks that are gone, whose clients would else wait a quarter of an hour.
@@ -300,7 +307,7 @@ class Ingress:
             and (before is None or before.backends - now.backends)
         }
         if stay:
-            await self._namespace().run(lambda: conntrack.reset_ports(stay))
+            await self._namespace().run(lambda: conntrack.reset_ports(stay, INNER_END.ip))
 
 
 def _is_published(port: Forward | None, requested: IPv4Address) -> bool:
@@ -315,6 +322,6 @@ def _staying(before: Forward | None, now: Forward | None) -> Collection[tuple[IP
     return now.targets
 
 
-def _address_on(endpoint: pb.TaskEndpoint, network_id: str) -> IPv4Address | None:
+def address_on(endpoint: pb.TaskEndpoint, network_id: str) -> IPv4Address | None:
     texts = (text for each in endpoint.networks if each.network_id == network_id for text in each.addresses)
     return next((IPv4Interface(text).ip for text in texts if ":" not in text), None)

@@ -106,23 +106,26 @@ def reset(stay: Mapping[Address, Collection[Address]]) -> None:
         _forget(is_orphaned, _OPEN, family, _ASSURED)
 
 
-def reset_ports(stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]]) -> None:
-    """As `reset`, for published ports by protocol and number."""
+def reset_ports(
+    stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]], place: IPv4Address
+) -> None:
+    """As `reset`, for the published ports at the address `place`, by protocol and number."""
     desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
 
     def is_orphaned(flow: _Flow) -> bool:
         port, leads_to = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
-        return flow.is_connection and port in desired and leads_to not in desired[port]
+        is_to_port = flow.ends[0] == place.packed and port in desired
+        return flow.is_connection and is_to_port and leads_to not in desired[port]
 
     _forget(is_orphaned, _OPEN, socket.AF_INET, _ASSURED)
 
 
-def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]]) -> None:
-    """Removes UDP flows to these ports, except those to one of the backends given for the port."""
+def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]], place: IPv4Address) -> None:
+    """Removes UDP flows to these ports of `place`, except those to one of the backends given for the port."""
     desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
 
     def is_elsewhere(flow: _Flow) -> bool:
-        is_of_udp = flow.protocol == socket.IPPROTO_UDP
+        is_of_udp = flow.protocol == socket.IPPROTO_UDP and flow.ends[0] == place.packed
         leads_to = flow.ends[1], flow.answering_port
         return is_of_udp and flow.port in desired and leads_to not in desired[flow.port]
 

@@ -7,10 +7,11 @@ which backends exist. One that does not answer a connection is tried last for a 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
@@ -49,7 +50,9 @@ class Route:
     draining: frozenset[Backend] = frozenset()
     """Backends that only serve the connections that they hold."""
     host_address: str = ""
-    """The only host address that it is published on; empty: all."""
+    """The port's `host_ip`."""
+    preserves_source: bool = False
+    """Only with a `Dialer`."""
 
 
 def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
@@ -68,7 +71,7 @@ def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
         routes[PublishedPort(published.protocol, published.published_port)] = Route(
             tuple(backends[pb.ENDPOINT_STATE_ACTIVE]),
             frozenset(backends[pb.ENDPOINT_STATE_DRAINING]),
-            "" if published.host_ip == ANYWHERE else published.host_ip,
+            published.host_ip,
         )
     return routes
 
@@ -80,8 +83,30 @@ class TrackedConnection(Protocol):
         """The backend is not even draining any more: its task has ended or its node is down."""
 
 
+class Dialer(Protocol):
+    """Makes non-blocking sockets for backends, perhaps in another namespace. Methods raise OSError."""
+
+    async def prepare(self) -> None:
+        """Call before `preserving` for a connection."""
+
+    def masquerading(self, kind: socket.SocketKind) -> socket.socket:
+        """A socket that reaches backends at their `host`."""
+
+    def preserving(
+        self, kind: socket.SocketKind, backend: Backend, client: tuple[Any, ...]
+    ) -> tuple[socket.socket, str] | None:
+        """A socket with the client's address, and where it reaches the backend; None if there is no such way.
+
+        If the backend refuses there, `masquerading` is next.
+        """
+
+    def refused_datagram(self, backend: Backend) -> None:
+        """Call when the backend has refused a datagram from `preserving`."""
+
+
 class BackendPool:
-    def __init__(self) -> None:
+    def __init__(self, dialer: Dialer | None = None) -> None:
+        self.dialer = dialer
         self._route = Route()
         self._turn = 0
         self._penalised_until: dict[Backend, float] = {}
@@ -93,6 +118,14 @@ class BackendPool:
     def active(self) -> Sequence[Backend]:
         """Backends that take new connections."""
         return self._route.active
+
+    @property
+    def preserves_source(self) -> bool:
+        return self._route.preserves_source
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._held
 
     def update(self, route: Route) -> None:
         self._route = route
@@ -114,8 +147,15 @@ class BackendPool:
         """The port is no longer published: takes no new connections, and lets open ones end by themselves."""
         self.update(Route(draining=self._route.draining.union(self._route.active)))
 
-    def acquire(self, held: TrackedConnection, tried: Collection[Backend]) -> Backend | None:
-        """The next backend for a connection, which counts as held from now on; None when all were tried."""
+    def acquire(
+        self, held: TrackedConnection, tried: Collection[Backend], first: Backend | None = None
+    ) -> Backend | None:
+        """The next backend for a connection, which counts as held from now on; None when all were tried.
+
+        `first` is taken out of turn, if it is active.
+        """
+        if first is not None and self.is_active(first):
+            return self._hold(held, first)
         count = len(self._route.active)
         now = asyncio.get_running_loop().time()
         last_resort = None

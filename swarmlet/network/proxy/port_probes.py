@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.port_targets import routed_ports
@@ -105,13 +107,28 @@ def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
 
 
 async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) -> OSError | None:
+    if protocol == pb.PORT_PROTOCOL_SCTP:
+        return None
+    kind = socket.SOCK_DGRAM if protocol == pb.PORT_PROTOCOL_UDP else socket.SOCK_STREAM
     try:
-        if protocol == pb.PORT_PROTOCOL_TCP:
+        made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind | socket.SOCK_NONBLOCK)
+    except OSError as error:
+        return error
+    return await refusal_of(made, (host, port))
+
+
+async def refusal_of(made: socket.socket, address: tuple[str, int]) -> OSError | None:
+    """Probes from a non-blocking socket, and closes it. Returns the error if the address does not answer."""
+    loop = asyncio.get_running_loop()
+    try:
+        with made:
             async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
-                _, writer = await asyncio.open_connection(host, port)
-            writer.close()
-        elif protocol == pb.PORT_PROTOCOL_UDP:
-            await _send_nothing(host, port)
+                await loop.sock_connect(made, address)
+            if made.type == socket.SOCK_DGRAM:
+                made.send(b"")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_REFUSAL_TIMEOUT_SECONDS):
+                        await loop.sock_recv(made, 1)
     except TimeoutError:
         return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_TIMEOUT_SECONDS:.0f} s")
     except OSError as error:
@@ -121,26 +138,14 @@ async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) ->
 
 def is_here(address: str) -> bool:
     """Whether it is one of this host's addresses."""
-    with datagram_socket(address) as sock:
-        try:
+    try:
+        with datagram_socket(address) as sock:
             sock.bind((address, 0))
-        except OSError:
-            return False
+    except OSError:
+        return False
     return True
 
 
 def from_here(address: str) -> str:
     """Where this host reaches itself. `address`: where others reach it, which may be its router's."""
     return address if is_here(address) else "127.0.0.1"
-
-
-async def _send_nothing(host: str, port: int) -> None:
-    loop = asyncio.get_running_loop()
-    with datagram_socket(host) as sock:
-        await loop.sock_connect(sock, (host, port))
-        sock.send(b"")
-        try:
-            async with asyncio.timeout(_REFUSAL_TIMEOUT_SECONDS):
-                await loop.sock_recv(sock, 1)
-        except TimeoutError:
-            return

@@ -9,14 +9,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.network.proxy.backends import ANYWHERE, BackendPool, PublishedPort, routes_of
+from swarmlet.api.port_targets import ALL_IPV6, ipv6_address
+from swarmlet.network.proxy.backends import (
+    ANYWHERE,
+    DRAIN_SECONDS,
+    BackendPool,
+    Dialer,
+    PublishedPort,
+    Route,
+    routes_of,
+)
 from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, probe_ports, refusals
-from swarmlet.network.proxy.tcp import ClientConnection
+from swarmlet.network.proxy.tcp import WAIT_SECONDS, ClientConnection
 from swarmlet.network.proxy.udp import UdpForwarder
 from swarmlet.network.table import EndpointTable, ServiceReader
 from swarmlet.transport.addresses import is_unspecified
@@ -24,6 +36,9 @@ from swarmlet.transport.addresses import is_unspecified
 BIND_RETRY_SECONDS = 1.0
 BACKLOG = 1024
 _DRAIN_POLL_SECONDS = 0.01
+_OPENED_AT_ONCE_MAX = 100
+NO_SUCH_ADDRESS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""The host lacks the address, or IPv6 altogether."""
 
 Listener = asyncio.Server | UdpForwarder
 
@@ -36,19 +51,21 @@ async def listen(
     port: int,
     pool: BackendPool,
     connection: Callable[[BackendPool], ClientConnection],
+    *,
+    dualstack: bool = False,
 ) -> tuple[Listener, int]:
     """Listens, and forwards clients to the pool's backends. Also returns the port, since 0 means any.
 
-    Raises OSError.
+    With `dualstack`, "::" stands for IPv4 too. Raises OSError.
     """
     if protocol == pb.PORT_PROTOCOL_UDP:
-        forwarder = UdpForwarder(pool, host, port)
+        forwarder = UdpForwarder(pool, host, port, dualstack=dualstack)
         return forwarder, forwarder.port
     made = socket.create_server(
         (host, port),
         family=socket.AF_INET6 if ":" in host else socket.AF_INET,
         backlog=BACKLOG,
-        dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
+        dualstack_ipv6=dualstack and host == ALL_IPV6 and socket.has_dualstack_ipv6(),
     )
     server = await asyncio.get_running_loop().create_server(
         lambda: connection(pool), sock=made, backlog=BACKLOG, start_serving=False
@@ -62,53 +79,49 @@ async def listen(
     return server, server.sockets[0].getsockname()[1]
 
 
+class Place(NamedTuple):
+    """A published port on one address of this host, or on all of a family."""
+
+    published: PublishedPort
+    address: str
+
+
 class PortProxy:
     def __init__(self, listen_address: str) -> None:
         """Listens on `listen_address`, e.g. "0.0.0.0", or the node's own address in a lab."""
         self._listen_address = listen_address
         self._services: Sequence[pb.ServiceEndpoints] = ()
+        self._publish_ipv6 = False
         self._routes = ServiceReader(routes_of)
-        self._ports: dict[PublishedPort, _Port] = {}
-        # Ports that are gone may still hold connections.
-        self._closed_ports: list[_Port] = []
+        self._listeners = Listeners(everywhere=listen_address)
 
     async def apply(self, table: EndpointTable) -> None:
         """Makes listeners and backends match the table, as `table.ServiceProxy`.
 
         May be called again while an earlier call waits; the newest table counts.
         """
-        self._services = table.services
-        read = self._routes.read(table.services)
-        routes = {published: route for each in read for published, route in each.items()}
-        addresses = {published: self._address(route.host_address) for published, route in routes.items()}
-        for published in [p for p, port in self._ports.items() if addresses.get(p) != port.address]:
-            port = self._ports.pop(published)
-            port.close()
-            self._closed_ports.append(port)
-        opened = []
-        for published, route in routes.items():
-            address = addresses[published]
-            if address is None:
-                continue
-            known = self._ports.get(published)
-            if known is None:
-                known = _Port(address, published, is_everywhere=address == self._listen_address)
-                self._ports[published] = known
-                opened.append(known)
-            known.pool.update(route)
-        for port in opened:
-            await port.open()
+        self._services, self._publish_ipv6 = table.services, table.publish_ipv6
+        await self._listeners.update(
+            {
+                Place(published, address): route
+                for each in self._routes.read(table.services)
+                for published, route in each.items()
+                for address in self._addresses(route.host_address)
+            }
+        )
         await self.wait_for_connections()
 
-    def _address(self, requested: str) -> str | None:
-        """Where to listen for a port that asks for one address; None: not on this node."""
-        if not requested or requested == self._listen_address:
-            return self._listen_address
-        return requested if is_unspecified(self._listen_address) else None
+    def _addresses(self, requested: str) -> list[str]:
+        """Where to listen for a port with this `host_ip`."""
+        own = self._listen_address
+        if requested in ("", ANYWHERE, own):
+            ipv6 = ipv6_address(requested, publish_ipv6=self._publish_ipv6)
+            return [own, ipv6] if ipv6 and own == ANYWHERE else [own]
+        return [requested] if is_unspecified(own) else []
 
     def errors(self) -> Sequence[str]:
         """Why ports cannot be served at the moment."""
-        return [port.error for port in self._ports.values() if port.error]
+        return self._listeners.errors()
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         report = await probe_ports(self._services, examination.service_id, self._send_request)
@@ -119,15 +132,18 @@ class PortProxy:
         """As `port_probes.ProbeFunction`: whether it is listened on, and one of its tasks takes
         connections.
         """
-        known = self._ports.get(PublishedPort(port.protocol, port.published_port))
-        if known is None or known.listener is None:
-            # An address that only other nodes have is no error.
-            probe.is_elsewhere = port.host_ip not in ("", ANYWHERE) and not (known and known.error)
-            probe.error = (
-                "" if probe.is_elsewhere else (known and known.error) or "the node is not listening on it yet"
-            )
+        published = PublishedPort(port.protocol, port.published_port)
+        states = [self._listeners.state(Place(published, each)) for each in self._addresses(port.host_ip)]
+        pool = states[0][0] if states else None
+        probe.error = next((error for _, error in states if error), "")
+        if probe.error:
             return
-        backends = known.pool.active[:PROBES_MAX]
+        if pool is None:
+            # An address that only other nodes have is no error.
+            probe.is_elsewhere = port.host_ip not in ("", ANYWHERE)
+            probe.error = "" if probe.is_elsewhere else "the node is not listening on it yet"
+            return
+        backends = pool.active[:PROBES_MAX]
         if not backends:
             probe.error = NOBODY
             return
@@ -139,29 +155,86 @@ class PortProxy:
 
     async def close(self) -> None:
         """Stops listening. Connections that are held end with the process."""
-        for port in self._ports.values():
-            port.close()
-        self._ports.clear()
+        self._listeners.close()
 
     async def wait_for_connections(self) -> None:
         """Returns when tasks that left hold no connections, or have had `backends.DRAIN_SECONDS` for them."""
-        while True:
-            self._closed_ports = [port for port in self._closed_ports if port.pool.is_draining()]
-            if not any(port.pool.is_draining() for port in (*self._ports.values(), *self._closed_ports)):
-                return
+        while self._listeners.is_draining():  # noqa: ASYNC110
             await asyncio.sleep(_DRAIN_POLL_SECONDS)
+
+
+class Listeners:
+    """The places where this process listens, each with its backends."""
+
+    def __init__(self, dialer: Dialer | None = None, *, everywhere: str = "") -> None:
+        """`everywhere`: the address for ports that name none. It is an error if the host lacks that one."""
+        self._dialer = dialer
+        self._everywhere = everywhere
+        self._ports: dict[Place, _Port] = {}
+        # Ports that are gone may still hold connections.
+        self._closed_ports: list[_Port] = []
+
+    async def update(self, routes: Mapping[Place, Route]) -> None:
+        """Listens at these places, and no others."""
+        self._closed_ports = [port for port in self._closed_ports if port.pool.is_draining()]
+        for place in self._ports.keys() - routes.keys():
+            port = self._ports.pop(place)
+            port.close()
+            self._closed_ports.append(port)
+        opened = []
+        for place, route in routes.items():
+            known = self._ports.get(place)
+            if known is None:
+                is_everywhere = place.address == self._everywhere
+                known = self._ports[place] = _Port(place, self._dialer, is_everywhere=is_everywhere)
+                opened.append(known)
+            known.pool.update(route)
+        for number, port in enumerate(opened, 1):
+            await port.open()
+            if number % _OPENED_AT_ONCE_MAX == 0:
+                await asyncio.sleep(0)
+
+    def state(self, place: Place) -> tuple[BackendPool | None, str]:
+        """The backends if this process listens there; else the error, unless the host lacks the address."""
+        known = self._ports.get(place)
+        if known is None:
+            return None, ""
+        return (None, known.error) if known.listener is None else (known.pool, "")
+
+    def errors(self) -> Sequence[str]:
+        return [port.error for port in self._ports.values() if port.error]
+
+    def is_draining(self) -> bool:
+        return any(port.pool.is_draining() for port in (*self._ports.values(), *self._closed_ports))
+
+    def close(self) -> None:
+        while self._ports:
+            self._ports.popitem()[1].close()
+
+    async def finish(self) -> None:
+        """As `close`, but open connections get `backends.DRAIN_SECONDS` to end."""
+        for port in self._ports.values():
+            port.stop_listening()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_SECONDS):
+                while self._ports:
+                    # First, for connections that were just accepted.
+                    await asyncio.sleep(_DRAIN_POLL_SECONDS)
+                    if all(port.pool.is_idle for port in self._ports.values()):
+                        break
+        self.close()
 
 
 class _Port:
     """One published port: its listener and its backends."""
 
-    def __init__(self, address: str, published: PublishedPort, *, is_everywhere: bool) -> None:
+    def __init__(self, place: Place, dialer: Dialer | None, *, is_everywhere: bool) -> None:
         """`is_everywhere`: every node publishes it, not only those that have the address."""
-        self.pool = BackendPool()
+        self.pool = BackendPool(dialer)
         self.error = ""
-        self.address = address
+        self.address = place.address
         self._is_everywhere = is_everywhere
-        self._published = published
+        self._published = place.published
         self.listener: Listener | None = None
         self._retrying: asyncio.Task[None] | None = None
         self._closed = False
@@ -173,12 +246,16 @@ class _Port:
             self._retrying = asyncio.create_task(self._retry())
 
     def close(self) -> None:
-        self._closed = True
         self.pool.retire()
+        self.stop_listening()
+
+    def stop_listening(self) -> None:
+        self._closed = True
         if self._retrying is not None:
             self._retrying.cancel()
-        if self.listener is not None:
-            self.listener.close()
+        listener, self.listener = self.listener, None
+        if listener is not None:
+            listener.close()
 
     async def _retry(self) -> None:
         while self.listener is None:
@@ -186,15 +263,26 @@ class _Port:
             await self._listen()
 
     async def _listen(self) -> None:
+        if self._closed:
+            return
         protocol, number = self._published
+        # Beside the kernel, clients are refused at once while no task takes them, as it does.
+        connection = partial(ClientConnection, wait_seconds=0 if self.pool.dialer else WAIT_SECONDS)
         try:
             if protocol == pb.PORT_PROTOCOL_SCTP:
                 raise OSError("this node's proxy forwards TCP and UDP only")
-            listener, _ = await listen(protocol, self.address, number, self.pool, ClientConnection)
+            listener, _ = await listen(
+                protocol, self.address, number, self.pool, connection, dualstack=self._is_everywhere
+            )
         except OSError as error:
-            if error.errno == errno.EADDRNOTAVAIL and not self._is_everywhere:
+            if error.errno in NO_SUCH_ADDRESS and not self._is_everywhere:
                 return
             message = f"published port {self._published} cannot be bound on {self.address}: {error}"
+            if self.address == ALL_IPV6 and error.errno == errno.EADDRINUSE:
+                message = (
+                    f"published port {self._published} is taken on IPv6 by another program of this host; "
+                    "stop that, or publish the port on IPv4 only, with host_ip=0.0.0.0"
+                )
             if message != self.error:
                 log.error(message)
             self.error = message

@@ -6,6 +6,9 @@ each target port, in a range that firewalls between nodes can let through.
 The engine publishes the ports of containers in host mode, this module those of programs. A program may as
 well listen on the host's port itself. So a port with a fixed number is published only once the program
 listens, and left to the program if it has taken it.
+
+Over IPv6, an engine publishes a container's port only with its userland proxy, or with IPv6 on its bridge.
+This module does where the engine has left the port free.
 """
 
 from __future__ import annotations
@@ -14,15 +17,18 @@ import asyncio
 import errno
 import ipaddress
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Protocol
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.network.proxy.backends import Backend, BackendPool, PublishedPort, Route
+from swarmlet.api.port_targets import ALL_IPV6, is_ipv6_only
+from swarmlet.network.proxy.backends import ANYWHERE, Backend, BackendPool, Dialer, PublishedPort, Route
 from swarmlet.network.proxy.port_probes import is_here, refusals
-from swarmlet.network.proxy.server import Listener, listen
+from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen
 from swarmlet.network.proxy.tcp import ClientConnection
 
 RELAY_PORTS = range(23000, 24000)
@@ -30,9 +36,24 @@ RELAY_PORTS = range(23000, 24000)
 POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 """Between two checks whether the program listens; longer each time."""
 
-_Held = list[Listener | asyncio.Task[None]]
+
+class TaskDialer(Dialer, Protocol):
+    """Shows one container the addresses of its IPv6 clients."""
+
+    def close(self) -> None: ...
+
+
+_Held = list[Listener | TaskDialer | asyncio.Task[None]]
 
 log = structlog.get_logger(__name__)
+
+
+@dataclass
+class _Ipv6Side:
+    """A task's ports in host mode that are on all IPv6 addresses while the swarm publishes there."""
+
+    ports: list[tuple[BackendPool, pb.PortConfig]] = field(default_factory=list)
+    held: _Held = field(default_factory=list)
 
 
 class TaskPorts:
@@ -42,9 +63,13 @@ class TaskPorts:
         `node_address`: where other nodes reach this one. Ports in host mode are tried there next, in case the
         program occupies them on another address.
         """
+        self.dialer_of: Callable[[str, set[int]], TaskDialer] | None = None
+        """Takes a container's network namespace and target ports. Without it, containers see this host."""
         self._listen_address = listen_address
         self._node_address = node_address
         self._held: dict[str, _Held] = {}
+        self._ipv6: dict[str, _Ipv6Side] = {}
+        self._publishes_ipv6 = False
         self._relay_ports = itertools.cycle(RELAY_PORTS)
 
     async def expose(
@@ -56,33 +81,78 @@ class TaskPorts:
         """
         self.withdraw(task_id)
         held = self._held[task_id] = []
+        ipv6 = self._ipv6[task_id] = _Ipv6Side()
+        sandbox = next((each.sandbox for each in addresses if each.sandbox), "")
+        targets = {each.port for each in addresses if each.sandbox}
+        dialer = self.dialer_of(sandbox, targets) if sandbox and self.dialer_of is not None else None
+        held.extend(filter(None, [dialer]))
         exposed = []
         for address in addresses:
             found = pb.EndpointAddress()
             found.CopyFrom(address)
-            pool = BackendPool()
-            pool.update(Route(active=(Backend(task_id, address.address, address.port),)))
+            pool = BackendPool(dialer if address.is_ipv6_only else None)
+            backend = Backend(task_id, address.address, address.port)
+            pool.update(Route((backend,), preserves_source=pool.dialer is not None))
+            exposed.append(found)
+            if address.is_ipv6_only:
+                for port in found.host_ports:
+                    await self._beside_engine(held, ipv6, pool, port)
+                continue
             for port in found.host_ports:
                 if port.published_port:
-                    held.append(asyncio.create_task(self._follow(held, pool, port)))
+                    held.append(asyncio.create_task(self._follow(held, ipv6, pool, port)))
                 else:
-                    at = port.host_ip or self._listen_address, 0
-                    port.published_port = await _listen(held, pool, port.protocol, at)
+                    await self._publish(held, ipv6, pool, port, port.host_ip or self._listen_address)
             # In a lab (a node on a loopback address) all nodes share this host.
             if address.address != self._node_address and not _is_loopback(self._node_address):
                 found.port = await self._relay(held, pool, address.protocol)
                 found.address = self._node_address
-            exposed.append(found)
         return exposed
+
+    async def publish_ipv6(self, is_on: bool) -> None:
+        """Says whether ports that are published on all addresses are published on those of IPv6 too."""
+        if is_on == self._publishes_ipv6:
+            return
+        self._publishes_ipv6 = is_on
+        for ipv6 in list(self._ipv6.values()):
+            _release(ipv6.held)
+            for pool, port in ipv6.ports if is_on else ():
+                await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     def withdraw(self, task_id: str) -> None:
         """Takes no more connections for the task; idempotent."""
-        for held in self._held.pop(task_id, ()):
-            held.cancel() if isinstance(held, asyncio.Task) else held.close()
+        _release(self._held.pop(task_id, []))
+        ipv6 = self._ipv6.pop(task_id, _Ipv6Side())
+        ipv6.ports.clear()
+        _release(ipv6.held)
 
     def close(self) -> None:
         for task_id in list(self._held):
             self.withdraw(task_id)
+
+    async def _beside_engine(
+        self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
+    ) -> None:
+        if port.protocol == pb.PORT_PROTOCOL_SCTP:
+            return
+        if is_ipv6_only(port):
+            await _listen_if_free(held, pool, port, port.host_ip)
+        elif not port.host_ip:
+            await self._add_ipv6(ipv6, pool, port)
+
+    async def _publish(
+        self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig, host: str
+    ) -> None:
+        """Publishes a program's port, and notes its number. Raises OSError."""
+        at = host, port.published_port
+        port.published_port = await _listen(held, pool, port.protocol, at, dualstack=not port.host_ip)
+        if not port.host_ip and host == ANYWHERE:
+            await self._add_ipv6(ipv6, pool, port)
+
+    async def _add_ipv6(self, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig) -> None:
+        ipv6.ports.append((pool, port))
+        if self._publishes_ipv6:
+            await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     async def _relay(self, held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType) -> int:
         """On the next free port of the range; on any if all are taken, although a firewall may block it."""
@@ -91,7 +161,7 @@ class TaskPorts:
         # may still send clients of another service there.
         for port in itertools.chain(itertools.islice(self._relay_ports, len(RELAY_PORTS)), (0,)):
             try:
-                return await _listen(held, pool, protocol, (host, port))
+                return await _listen(held, pool, protocol, (host, port), dualstack=True)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
@@ -101,7 +171,7 @@ class TaskPorts:
         """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
         return self._node_address if is_here(self._node_address) else self._listen_address
 
-    async def _follow(self, held: _Held, pool: BackendPool, port: pb.PortConfig) -> None:
+    async def _follow(self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig) -> None:
         """Publishes the port once the program listens."""
         (program,) = pool.active
         pause_seconds = POLL_SECONDS
@@ -111,7 +181,7 @@ class TaskPorts:
         name = str(PublishedPort(port.protocol, port.published_port))
         for host in [port.host_ip] if port.host_ip else [self._listen_address, self._address_for_others()]:
             try:
-                await _listen(held, pool, port.protocol, (host, port.published_port))
+                await self._publish(held, ipv6, pool, port, host)
                 return
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
@@ -122,13 +192,34 @@ class TaskPorts:
         )
 
 
+def _release(held: _Held) -> None:
+    while held:
+        each = held.pop()
+        each.cancel() if isinstance(each, asyncio.Task) else each.close()
+
+
+async def _listen_if_free(held: _Held, pool: BackendPool, port: pb.PortConfig, host: str) -> None:
+    """Listens on an IPv6 address and notes the port's number, unless the engine or the program has it."""
+    try:
+        port.published_port = await _listen(held, pool, port.protocol, (host, port.published_port))
+    except OSError as error:
+        is_usual = error.errno == errno.EADDRINUSE or (host == ALL_IPV6 and error.errno in NO_SUCH_ADDRESS)
+        name = str(PublishedPort(port.protocol, port.published_port))
+        (log.debug if is_usual else log.error)("cannot publish a port", port=name, on=host, error=str(error))
+
+
 async def _listen(
-    held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType, at: tuple[str, int]
+    held: _Held,
+    pool: BackendPool,
+    protocol: pb.PortProtocol.ValueType,
+    at: tuple[str, int],
+    *,
+    dualstack: bool = False,
 ) -> int:
     """Listens at an address of this host for one task. Returns the port. Raises OSError."""
     # The connection neither waits nor asks another task: the proxy that the client came through does both.
     connection = partial(ClientConnection, wait_seconds=0, replays=0)
-    listener, port = await listen(protocol, *at, pool, connection)
+    listener, port = await listen(protocol, *at, pool, connection, dualstack=dualstack)
     held.append(listener)
     return port
 

@@ -15,7 +15,7 @@ import asyncio
 import socket
 import struct
 from contextlib import suppress
-from typing import cast
+from typing import Any, ClassVar, cast
 
 import structlog
 
@@ -34,11 +34,18 @@ BUFFER_BYTES_MAX = 64 * 1024
 SILENT_SECONDS = 15
 """After this, a silent client or backend gets keepalive probes at the same interval, by default nine."""
 
+GONE_MILLISECONDS = 1000
+"""How long a backend that is gone may leave data unacknowledged before its connection is reset."""
+IPV6_CLIENTS_MAX = 16384
+"""Open connections of all ports together. Each takes two of the daemon's files, which must not run out."""
+
 log = structlog.get_logger(__name__)
 
 
 class ClientConnection(asyncio.Protocol):
     """One client's connection. Finds a backend, and lives as long as the client."""
+
+    _ipv6_clients: ClassVar[set[ClientConnection]] = set()
 
     def __init__(
         self, pool: BackendPool, *, wait_seconds: float = WAIT_SECONDS, replays: int = REPLAYS_MAX
@@ -47,7 +54,8 @@ class ClientConnection(asyncio.Protocol):
         self._wait_seconds = wait_seconds
         self._replays_left = replays
         self._client: asyncio.Transport
-        self._connecting: asyncio.Task[None]
+        self._address: tuple[Any, ...] = ()
+        self._connecting: asyncio.Task[None] | None = None
         self._backend: Backend | None = None
         self._upstream: _UpstreamConnection | None = None
         # Client bytes that were not sent to any backend yet.
@@ -61,6 +69,12 @@ class ClientConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._client = cast(asyncio.Transport, transport)
         _set_up(self._client)
+        self._address = transport.get_extra_info("peername") or ("::", 0)
+        if ":" in self._address[0]:
+            if len(self._ipv6_clients) >= IPV6_CLIENTS_MAX:
+                self._refuse()
+                return
+            self._ipv6_clients.add(self)
         self._connect(set())
 
     def data_received(self, data: bytes) -> None:
@@ -86,7 +100,9 @@ class ClientConnection(asyncio.Protocol):
             self._upstream.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._connecting.cancel()
+        self._ipv6_clients.discard(self)
+        if self._connecting is not None:
+            self._connecting.cancel()
         self._drop_backend(abort=exc is not None)
 
     # ---- the backend's side
@@ -112,8 +128,8 @@ class ClientConnection(asyncio.Protocol):
 
     def backend_gone(self) -> None:
         """The backend's task has ended or its node is down: another one may be asked for a missing answer."""
-        if self._upstream is not None:
-            self._replay(ConnectionAbortedError())
+        if self._upstream is not None and not self._replay(ConnectionAbortedError()):
+            self._upstream.expect_silence()
 
     def pause_client(self) -> None:
         # Not after the end: resuming would read the end again.
@@ -131,7 +147,7 @@ class ClientConnection(asyncio.Protocol):
 
     async def _find_backend(self, tried: set[Backend]) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._wait_seconds
+        began = loop.time()
         while True:
             self._backend = self._pool.acquire(self, tried)
             if self._backend is not None:
@@ -139,9 +155,8 @@ class ClientConnection(asyncio.Protocol):
                 if await self._try(self._backend):
                     return
                 self._drop_backend()
-            elif loop.time() >= deadline:
-                _end_with_reset(self._client)
-                self._client.close()
+            elif loop.time() >= (deadline := began + self._wait_seconds):
+                self._refuse()
                 return
             else:
                 tried.clear()
@@ -149,13 +164,33 @@ class ClientConnection(asyncio.Protocol):
                     async with asyncio.timeout_at(min(deadline, loop.time() + RETRY_SECONDS)):
                         await self._pool.changed()
 
+    def _refuse(self) -> None:
+        _end_with_reset(self._client)
+        self._client.close()
+
+    async def _open(self, backend: Backend) -> _UpstreamConnection:
+        """Raises OSError."""
+        dialer = self._pool.dialer
+        if dialer is None:
+            loop = asyncio.get_running_loop()
+            return (await loop.create_connection(_UpstreamConnection, backend.host, backend.port))[1]
+        if self._pool.preserves_source:
+            await dialer.prepare()
+            # Usually a refusal, by a server that listens on IPv4 only.
+            with suppress(OSError):
+                if way := dialer.preserving(socket.SOCK_STREAM, backend, self._address):
+                    return await _connected(*way, backend.port)
+        return await _connected(dialer.masquerading(socket.SOCK_STREAM), backend.host, backend.port)
+
     async def _try(self, backend: Backend) -> bool:
         """Connects to the backend; returns whether it serves the client from now on."""
-        loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
-                _, upstream = await loop.create_connection(_UpstreamConnection, backend.host, backend.port)
-        except OSError:  # a TimeoutError is one
+                upstream = await self._open(backend)
+        except OSError as error:
+            if isinstance(error, TimeoutError) and self._pool.dialer is not None:
+                # No refusal: without the proxy, the client would have sent its first packet again.
+                self._wait_seconds = WAIT_SECONDS
             self._pool.penalise(backend)
             return False
         if not self._pool.is_active(backend):
@@ -268,6 +303,12 @@ class _UpstreamConnection(asyncio.Protocol):
         if not self._eof:
             self._transport.resume_reading()
 
+    def expect_silence(self) -> None:
+        """What was received is still passed on; else the kernel would try for a quarter of an hour."""
+        with suppress(OSError):
+            connection = self._transport.get_extra_info("socket")
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MILLISECONDS)
+
     def drop(self, *, abort: bool) -> None:
         """Ends the connection without telling the owner."""
         self.owner = None
@@ -276,6 +317,18 @@ class _UpstreamConnection(asyncio.Protocol):
             self._transport.abort()
         else:
             self._transport.close()
+
+
+async def _connected(made: socket.socket, host: str, port: int) -> _UpstreamConnection:
+    loop = asyncio.get_running_loop()
+    try:
+        await loop.sock_connect(made, (host, port))
+        # The loop sets this only on sockets that name their protocol.
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    except BaseException:
+        made.close()
+        raise
+    return (await loop.create_connection(_UpstreamConnection, sock=made))[1]
 
 
 def _set_up(transport: asyncio.Transport) -> None:

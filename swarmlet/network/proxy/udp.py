@@ -43,8 +43,8 @@ class UdpForwarder:
     that asks from a new port each time, as for DNS, counts as many.
     """
 
-    def __init__(self, pool: BackendPool, host: str, port: int) -> None:
-        """Begins to listen. Raises OSError."""
+    def __init__(self, pool: BackendPool, host: str, port: int, *, dualstack: bool = False) -> None:
+        """Begins to listen; with `dualstack`, "::" stands for IPv4 too. Raises OSError."""
         self.pool = pool
         self._flows: OrderedDict[_Client, _Flow] = OrderedDict()
         """By client; the one that was silent for longest is the first."""
@@ -52,6 +52,7 @@ class UdpForwarder:
         try:
             if self._socket.family == socket.AF_INET6:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not dualstack)
             else:
                 self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
             self._socket.bind((host, port))
@@ -67,15 +68,19 @@ class UdpForwarder:
         for flow in list(self._flows.values()):
             flow.close()
 
-    def forward(self, data: bytes, client: _Client, tried: Sequence[Backend] = ()) -> None:
-        """Sends a datagram to the client's backend; if it has none, to one that is not among `tried`."""
+    def forward(
+        self, data: bytes, client: _Client, tried: Sequence[Backend] = (), first: Backend | None = None
+    ) -> None:
+        """Sends a datagram to the client's backend; if it has none, to `first` or one not among `tried`."""
         flow = self._flows.get(client)
-        if flow is not None and not self.pool.is_active(flow.backend):
+        if flow is not None and (
+            not self.pool.is_active(flow.backend) or flow.preserves_source != self.pool.preserves_source
+        ):
             flow.close()
             flow = None
         if flow is None:
             try:
-                flow = _Flow(self, client, tried)
+                flow = _Flow(self, client, tried, first)
             except OSError as error:
                 # UDP clients have to cope with lost datagrams anyway.
                 log.debug("no backend for a datagram", error=str(error))
@@ -109,28 +114,42 @@ class UdpForwarder:
 class _Flow:
     """One client and its backend."""
 
-    def __init__(self, forwarder: UdpForwarder, client: _Client, tried: Sequence[Backend]) -> None:
+    def __init__(
+        self, forwarder: UdpForwarder, client: _Client, tried: Sequence[Backend], first: Backend | None
+    ) -> None:
         """Raises OSError if there is no backend."""
         self._forwarder = forwarder
         self._client = client
         self._unanswered: deque[tuple[float, bytes]] | None = deque(maxlen=_REMEMBERED_MAX)
         """The last datagrams, and when each came; None once there was an answer."""
-        backend = forwarder.pool.acquire(self, tried)
+        backend = forwarder.pool.acquire(self, tried, first)
         if backend is None:
             raise ConnectionRefusedError("no task serves the port")
         self.backend = backend
         self._tried = (*tried, backend)
         self._loop = asyncio.get_running_loop()
+        self.preserves_source = forwarder.pool.preserves_source
+        """As the port was when the flow began."""
         try:
-            self._socket = datagram_socket(backend.host)
+            self._open()
         except OSError:
             forwarder.pool.release(self, backend)
             raise
+        self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
+
+    def _open(self) -> None:
+        dialer, host, way = self._forwarder.pool.dialer, self.backend.host, None
+        if dialer is None:
+            self._socket = datagram_socket(host)
+        else:
+            if self.preserves_source:
+                way = dialer.preserving(socket.SOCK_DGRAM, self.backend, self._client.address)
+            self._socket, host = way or (dialer.masquerading(socket.SOCK_DGRAM), host)
+        self._is_transparent = way is not None
         with suppress(OSError):
             # Without a route to the backend, sending fails as with a refusal.
-            self._socket.connect((backend.host, backend.port))
+            self._socket.connect((host, self.backend.port))
         self._loop.add_reader(self._socket, self._receive)
-        self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
 
     def send(self, data: bytes) -> None:
         self._touch()
@@ -166,14 +185,20 @@ class _Flow:
 
     def _refused(self) -> None:
         """Usually by an ICMP error from the backend's host: nothing listens there."""
-        self._forwarder.pool.penalise(self.backend)
+        pool, tried, again = self._forwarder.pool, self._tried, None
+        if self._is_transparent and pool.dialer is not None:
+            # It may listen on IPv4 only: the same backend is next, without the client's address.
+            pool.dialer.refused_datagram(self.backend)
+            tried, again = tried[:-1], self.backend
+        else:
+            pool.penalise(self.backend)
         self.close()
         if self._unanswered:
             # A client that needs no answers may have been served for hours: only the newest are missing.
             since = self._unanswered[-1][0] - REFUSAL_SECONDS
             for at, data in self._unanswered:
                 if at >= since:
-                    self._forwarder.forward(data, self._client, self._tried)
+                    self._forwarder.forward(data, self._client, tried, again)
 
     def _touch(self) -> None:
         self._idle.cancel()

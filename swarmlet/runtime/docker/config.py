@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from swarmlet.api import docker_json, pb
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.port_targets import is_ipv6_only
 from swarmlet.api.tasktemplates import container_name, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.runtime.environment import task_variables
@@ -87,7 +88,7 @@ def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
 def endpoint_addresses(
     task: pb.Task, inspected: Mapping[str, Any], host_address: str | None = None
 ) -> list[pb.EndpointAddress]:
-    """The addresses on this host for the ingress ports of an inspected, running container.
+    """The addresses on this host for the ports of an inspected, running container.
 
     `host_address` is used instead of the inspected address; empty if this host cannot reach the
     container.
@@ -96,10 +97,33 @@ def endpoint_addresses(
     if not address:
         return []
     targets = {(p.protocol, p.target_port) for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_INGRESS}
-    return [
+    found = [
         pb.EndpointAddress(protocol=protocol, target_port=port, address=address, port=port)
         for protocol, port in sorted(targets)
     ]
+    return found + [
+        pb.EndpointAddress(
+            protocol=port.protocol,
+            target_port=port.target_port,
+            address=address,
+            port=port.target_port,
+            host_ports=[port],
+            is_ipv6_only=True,
+            sandbox=inspected.get("NetworkSettings", {}).get("SandboxKey", ""),
+        )
+        for port in _host_ports(task, inspected)
+    ]
+
+
+def _host_ports(task: pb.Task, inspected: Mapping[str, Any]) -> list[pb.PortConfig]:
+    """The host-mode ports that the engine published, and those on an IPv6 address that it left out.
+
+    Without its userland proxy, an engine publishes nothing on IPv6 for a container that has only IPv4.
+    """
+    published = list((port_status(task, inspected) or pb.PortStatus()).ports)
+    known = {(_port(port), port.host_ip) for port in published}
+    requested = (p for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_HOST and is_ipv6_only(p))
+    return published + [port for port in requested if (_port(port), port.host_ip) not in known]
 
 
 def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | None:
@@ -130,13 +154,15 @@ def _port_bindings(task: pb.Task) -> Json:
     bindings: dict[str, list[Json]] = {}
     for port in _ports(task):
         if port.publish_mode == pb.PUBLISH_MODE_HOST:
-            bindings.setdefault(_port(port), []).append(_binding(port))
+            bindings.setdefault(_port(port), []).append(_binding(task, port))
     return bindings
 
 
-def _binding(port: pb.PortConfig) -> Json:
+def _binding(task: pb.Task, port: pb.PortConfig) -> Json:
     binding = {"HostPort": str(port.published_port) if port.published_port else ""}
-    return binding | ({"HostIp": port.host_ip} if port.host_ip else {})
+    # The daemon serves the router's IPv6 clients: the engine's userland proxy would hide their addresses.
+    host_ip = port.host_ip or ("0.0.0.0" if task.endpoint.spec.is_router else "")
+    return binding | ({"HostIp": host_ip} if host_ip else {})
 
 
 def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bool) -> Json:

@@ -86,6 +86,7 @@ class DockerRuntime(Containers):
         self.recovery = NetworkRecovery(self)
         self.networks.offer_changed = self.recovery.check_engine
         self.balancer = ""
+        self.ingress_ipv6 = False
         self.overlay_key_use: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """As `Overlays.key_use`."""
 
@@ -137,6 +138,7 @@ class DockerRuntime(Containers):
                 runtime=self.name,
                 without_overlays=self.networks.why_no_overlays,
                 balancer=self.balancer,
+                ingress_ipv6=self.ingress_ipv6,
                 without_encryption=self.networks.why_no_encryption,
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,

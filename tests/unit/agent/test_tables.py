@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ import pytest
 from swarmlet.agent.task_store import TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
+from swarmlet.api.port_targets import hide_ipv6_addresses
+from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.table import EndpointTable
 from tests.simulated import NoProxy, SimulatedRuntime
 from tests.unit.agent.fakes import TIMEOUT_SECONDS, FakeManager, an_agent
@@ -146,3 +149,19 @@ async def test_an_agent_goes_on_when_the_last_table_cannot_be_taken_up(tmp_path:
 
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, _Refusing(), tables=tables):
         await manager.until(lambda: manager.attempts == 3)
+
+
+async def test_ipv6_addresses_of_ports_reach_the_network_but_not_older_versions(tmp_path: Path) -> None:
+    service = pb.ServiceEndpoints(service_id="s", ports=[pb.PortConfig(published_port=80, host_ip="::1")])
+    sent = pb.ServiceEndpoints.FromString(service.SerializeToString())
+    hide_ipv6_addresses(sent)
+    tables = TableFile(tmp_path / "endpoints", "boot-1")
+    manager, network = FakeManager(), _Listening()
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network, tables=tables):
+        manager.assign(complete=True, publish_ipv6=True)
+        manager.assign(services=[sent])
+        await manager.until(lambda: 2 in manager.applied)
+
+    assert not is_here(str(IPv4Address(sent.ports[0].host_ip)))
+    assert network.tables[-1] == tables.load() == EndpointTable([service], {}, {}, publish_ipv6=True)

@@ -94,9 +94,13 @@ def test_files_may_come_from_the_compose_file_or_the_environment() -> None:
 
 
 def test_an_address_before_a_port_is_where_it_is_published() -> None:
-    stack = a_stack("services: {web: {image: a, ports: ['127.0.0.1:80:80', '0.0.0.0:81:81']}}")
+    stack = a_stack("services: {web: {image: a, ports: ['127.0.0.1:80:80', '0.0.0.0:81:81', '[::]:82:82']}}")
 
-    assert [port.host_ip for port in stack.services["web"].endpoint_spec.ports] == ["127.0.0.1", ""]
+    assert [port.host_ip for port in stack.services["web"].endpoint_spec.ports] == [
+        "127.0.0.1",
+        "0.0.0.0",
+        "",
+    ]
 
 
 def test_a_service_that_others_need_complete_runs_once() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
+from swarmlet.api.features import FEATURE_LEVEL
 from tests.builders import a_cluster
 from tests.unit.engineapi.api import Api, an_api
 
@@ -114,7 +115,7 @@ async def test_what_makes_no_sense_is_refused(path: str, given: dict[str, Any], 
 
 
 async def test_update_keeps_what_dockers_clients_do_not_know() -> None:
-    async with an_api(a_cluster()) as api:
+    async with an_api(a_cluster(feature_level=FEATURE_LEVEL)) as api:
         await allow_devices(api)
         shown = await api.get("/swarm")
         spec = {"Name": "default", "Orchestration": {"TaskHistoryRetentionLimit": 3}}
@@ -125,12 +126,14 @@ async def test_update_keeps_what_dockers_clients_do_not_know() -> None:
         assert cluster is not None
         assert cluster.spec.orchestration.task_history_retention_limit == 3
         assert list(cluster.spec.allowed_privileges) == ["devices"]
+        assert cluster.spec.publish_ipv6
 
 
 async def allow_devices(api: Api) -> None:
     """As `swarmlet swarm update` does."""
     cluster = (await api.desk.control.get_cluster(pb.GetClusterRequest())).cluster
     cluster.spec.allowed_privileges.append("devices")
+    cluster.spec.publish_ipv6 = True
     await api.desk.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )

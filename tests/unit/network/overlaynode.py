@@ -81,6 +81,12 @@ class FakePorts:
     async def start(self, balancer: str) -> None:
         return
 
+    async def resume(self, table: EndpointTable) -> None:
+        return
+
+    def errors(self) -> list[str]:
+        return []
+
     async def sync(self, table: EndpointTable, *, verify: bool) -> int:
         return self.repaired if verify else 0
 
@@ -174,6 +180,7 @@ class Container(Sandbox):
     """One whose interface is not in it until `is_up`."""
 
     is_up = False
+    name = "nftables"
 
     async def open(self) -> None:
         self._namespace = self  # type: ignore[assignment]

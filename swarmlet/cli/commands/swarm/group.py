@@ -260,6 +260,11 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
     "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
 )
 @click.option(
+    "--publish-ipv6",
+    type=click.Choice(["on", "off"]),
+    help="Publish ports on the nodes' IPv6 addresses too (on in new swarms)",
+)
+@click.option(
     "--rebalance",
     type=click.Choice(["on", "off"]),
     help="Spread tasks again when nodes have unequal numbers of them (default off)",
@@ -295,6 +300,8 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
         set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
         set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
+        if given["publish_ipv6"] is not None:
+            spec.publish_ipv6 = given["publish_ipv6"] == "on"
         if given["image_cleanup"] is not None:
             spec.image_cleanup.disabled = given["image_cleanup"] == "off"
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}

@@ -50,4 +50,6 @@ def manager_address(node: pb.Node) -> str | None:
 
 def address_facts(node: pb.Node) -> object:
     """What other nodes are told of this node; None: nothing."""
-    return (node.status.addr, list(node.ingress.addresses)) if networks.is_attached(node) else None
+    if not networks.is_attached(node):
+        return None
+    return node.status.addr, list(node.ingress.addresses), node.description.engine.ingress_ipv6

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.port_targets import routed_ports, targets_in_task
+from swarmlet.api.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
 from swarmlet.api.routes.router import is_router
 from swarmlet.api.routes.spec import target_ports
 from swarmlet.api.tasktemplates import context_for, expand
@@ -31,6 +31,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
     if service is not None:
         entry.service_name = service.spec.name
         entry.ports.extend(ingress_ports(service))
+        hide_ipv6_addresses(entry)
         entry.networks.extend(_service_networks(view, service))
         entry.routes.extend(service.spec.endpoint_spec.routes)
         entry.mode = service.spec.endpoint_spec.mode

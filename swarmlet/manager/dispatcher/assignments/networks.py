@@ -86,6 +86,7 @@ class NetworkAssignments:
         self._networks.clear()
         self.on.clear()
         self._overlay_keys = b""
+        assignments.publish_ipv6 = (view.cluster() or pb.Cluster()).spec.publish_ipv6
         self._send_networks(assignments, self._known_networks(view))
         self._send_overlay_keys(assignments)
         self._table_revision = self._source.table.revision

@@ -22,6 +22,7 @@ class NodeAddresses:
                 node_id=node_id,
                 address=node.status.addr,
                 ingress_address=next(iter(node.ingress.addresses), ""),
+                ingress_ipv6=node.description.engine.ingress_ipv6,
             )
             sent = part(pb.Assignments(nodes=[address]))
         if self._sent.get(node_id) == sent:

@@ -27,6 +27,10 @@ def published_as_before(probe: pb.PortProbe) -> None:
     probe.port.target_port = 81
 
 
+def masqueraded(probe: pb.PortProbe) -> None:
+    probe.ipv6_masqueraded = "it listens on IPv4 only"
+
+
 def elsewhere(probe: pb.PortProbe) -> None:
     probe.answered, probe.is_elsewhere = False, True
 
@@ -36,6 +40,7 @@ def elsewhere(probe: pb.PortProbe) -> None:
     [
         (lambda _probe: None, []),
         (elsewhere, []),
+        (masqueraded, [("", "the server sees a node's address: it listens on IPv4 only")]),
         (refused_by_rules, [("two", "does not answer: no task serves it")]),
         (published_as_before, [("two", "does not answer: the node does not publish it yet")]),
         (refused_by_tasks, [("", "where not every task listens on port 80/tcp")]),

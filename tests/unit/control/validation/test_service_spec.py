@@ -283,8 +283,13 @@ def a_port(target: int = 80, published: int = 8080, **fields: object) -> pb.Port
             "EndpointSpec: invalid host IP 'web': Must be an IP address",
         ),
         (
-            [a_port(host_ip="::1")],
-            "EndpointSpec: invalid host IP ::1: Must be IPv4 with ingress mode",
+            [a_port(host_ip="fe80::1")],
+            "EndpointSpec: invalid host IP fe80::1: "
+            "Must not be a multicast, link-local or IPv4-mapped address, or have a zone",
+        ),
+        (
+            [a_port(host_ip="::1", protocol=pb.PORT_PROTOCOL_SCTP)],
+            "EndpointSpec: invalid host IP ::1: Must be IPv4 with SCTP",
         ),
         (
             [a_port(source=pb.PORT_SOURCE_PRESERVE, publish_mode=pb.PUBLISH_MODE_HOST)],

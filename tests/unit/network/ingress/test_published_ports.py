@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -143,7 +143,7 @@ async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
         return []
 
     monkeypatch.setattr(module, "refusals", nobody_refuses)
-    ports = Mock(uses_kernel=True, embedded=PortProxy("127.0.0.1"))
+    ports = Mock(uses_kernel=True, embedded=PortProxy("127.0.0.1"), ipv6=AsyncMock())
     table = EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[PLAIN])])
 
     report = await module.probe_published(

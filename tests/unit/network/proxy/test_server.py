@@ -12,6 +12,7 @@ from typing import cast
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.lab.loadgen import fetch
 from swarmlet.network.proxy import server as proxy_module
 from swarmlet.network.proxy.backends import BackendPool
 from swarmlet.network.proxy.server import PortProxy, listen
@@ -19,6 +20,7 @@ from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import cancel
 from tests.freeport import free_port
+from tests.network.hosts import has_ipv6
 from tests.unit.network.servers import (
     HOST,
     TIMEOUT_SECONDS,
@@ -463,3 +465,22 @@ async def _answer_after_eof(reader: asyncio.StreamReader, writer: asyncio.Stream
     data = await reader.read(-1)
     writer.write(str(len(data)).encode())
     await writer.drain()
+
+
+@pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
+async def test_a_node_that_listens_everywhere_publishes_on_ipv6_while_the_swarm_does() -> None:
+    server, number, proxy = await Server("task").start(), free_port(), PortProxy("0.0.0.0")
+    ports = [pb.PortConfig(published_port=number, target_port=80)]
+    services = [pb.ServiceEndpoints(ports=ports, endpoints=[server.endpoint()])]
+    try:
+        await proxy.apply(EndpointTable(services, publish_ipv6=True))
+
+        assert (await fetch(f"http://[::1]:{number}/")).ok == 1
+
+        await proxy.apply(EndpointTable(services))
+
+        assert (await fetch(f"http://[::1]:{number}/")).ok == 0
+        assert await get(number) == b"task"
+    finally:
+        await proxy.close()
+        await server.kill()

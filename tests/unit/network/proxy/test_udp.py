@@ -45,7 +45,7 @@ async def test_the_answer_comes_from_the_address_that_was_asked(listening: str) 
             each.setblocking(False)
         pool = BackendPool()
         pool.update(Route(active=(Backend("task", HOST, task.getsockname()[1]),)))
-        forwarder = UdpForwarder(pool, listening, 0)
+        forwarder = UdpForwarder(pool, listening, 0, dualstack=True)
 
         async with asyncio.timeout(TIMEOUT_SECONDS):
             for requested in ("127.0.0.2", "127.0.0.3"):

@@ -203,12 +203,23 @@ def test_ingress_ports_are_dialled_at_the_containers_address_and_host_ports_repo
     task.endpoint.ports.add(target_port=8080, published_port=80)
     task.endpoint.ports.add(target_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
 
-    [endpoint] = endpoint_addresses(task, RUNNING)
+    endpoint, over_ipv6 = endpoint_addresses(task, RUNNING)
     status = port_status(task, RUNNING)
 
     assert (endpoint.address, endpoint.port, endpoint.target_port) == ("172.17.0.5", 8080, 8080)
     assert status is not None
     assert [port.published_port for port in status.ports] == [32768]
+    assert (over_ipv6.is_ipv6_only, over_ipv6.port, over_ipv6.host_ports) == (True, 80, status.ports)
+
+
+def test_the_engine_leaves_the_routers_ports_on_ipv6_to_the_daemon() -> None:
+    task = make_task("t1")
+    task.endpoint.spec.is_router = True
+    task.endpoint.ports.add(target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
+
+    bindings = config_of(task)["HostConfig"]["PortBindings"]
+
+    assert bindings == {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "80"}]}
 
 
 def test_a_containers_port_is_published_on_each_host_port_that_leads_to_it() -> None:

@@ -1,0 +1,252 @@
+"""The routing mesh for clients that come over IPv6: this process takes their connections and forwards them.
+
+    client -> [::]:published port -> this process -> a socket in the node's ingress namespace -> the task
+
+The kernel cannot translate between the families, and most servers listen on IPv4 only. Forwarding packets
+would also make the host an IPv6 router, which ignores advertisements. So nothing is changed on the host, and
+both balancers work alike.
+
+The task is reached over IPv4, and sees the node. With source=preserve it is tried over IPv6 first, from a
+transparent socket that has the client's address; `ipv6_returns` is the task's side of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
+from swarmlet.api.networks import IPV6_MTU_MIN
+from swarmlet.api.port_targets import ipv6_address
+from swarmlet.network.ingress.ipv6_returns import ipv6_of, settle_interface
+from swarmlet.network.ingress.ipv6_sockets import SocketNamespace, can_be_preserved
+from swarmlet.network.ingress.namespace import INGRESS_INSIDE
+from swarmlet.network.ingress.policy_routing import PROTOCOL
+from swarmlet.network.ingress.routing_mesh import IngressNetwork, address_on, ingress_ports
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.netlink.links import find_link
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.proxy.backends import Backend, PublishedPort, Route
+from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, refusal_of
+from swarmlet.network.proxy.server import Listeners, Place
+from swarmlet.network.table import EndpointTable, ServiceReader
+
+_REFUSED_SECONDS = 1.0
+"""How long a task that refused a datagram over IPv6 is not tried there: its kernel limits such refusals."""
+_LOOPBACK = 1
+_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
+_GLOBAL_SCOPE = "00"
+
+
+class Ipv6Ports:
+    """The IPv6 side of the ports that the kernel publishes on IPv4. Only one `sync` at a time."""
+
+    def __init__(self, namespace: Path) -> None:
+        """`namespace`: the file that holds the node's ingress namespace."""
+        self._dialer = IngressDialer(namespace)
+        self._listeners = Listeners(self._dialer)
+        self._places: dict[PublishedPort, Place] = {}
+        self._ingress_id: str | None = None
+        self._routes: ServiceReader[Mapping[PublishedPort, Route]]
+
+    async def sync(self, table: EndpointTable, network: IngressNetwork | None, *, verify: bool) -> None:
+        """Publishes the ports of the table's services. Raises BalancerFailed, OSError."""
+        ingress_id = table.ingress_id
+        if ingress_id != self._ingress_id:
+            self._ingress_id = ingress_id
+            self._routes = ServiceReader(lambda service: _routes_of(service, ingress_id))
+        routes = {
+            Place(published, address): route if network is not None else Route()
+            for each in self._routes.read(table.services)
+            for published, route in each.items()
+            if (address := ipv6_address(route.host_address, publish_ipv6=table.publish_ipv6))
+        }
+        try:
+            if routes and network is not None:
+                await self._dialer.settle(network.address.ip, _tasks_with_ipv6(table), verify=verify)
+        finally:
+            self._places = {place.published: place for place in routes}
+            await self._listeners.update(routes)
+
+    def errors(self) -> Sequence[str]:
+        return self._listeners.errors()
+
+    async def probe(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        """Adds what clients over IPv6 find to the probe of a port that answers over IPv4, or is not there."""
+        place = self._places.get(PublishedPort(port.protocol, port.published_port))
+        if place is None:
+            return
+        pool, error = self._listeners.state(place)
+        if pool is None:
+            if error:
+                probe.answered, probe.is_elsewhere, probe.error = False, False, error
+            return
+        backends = pool.active[:PROBES_MAX]
+        if probe.is_elsewhere:
+            refused = await self._refusals(port, backends, socket.AF_INET)
+            probe.is_elsewhere, probe.answered = False, bool(backends) and not refused
+            if refused:
+                note_refusal(probe, refused[0])
+            elif not backends:
+                probe.error = NOBODY
+        if probe.answered and pool.preserves_source and _has_clients():
+            await self._probe_source(port, backends, probe)
+
+    async def close(self) -> None:
+        """Stops listening, and gives open connections a moment to end. A later `sync` starts anew."""
+        await self._listeners.finish()
+        await self._dialer.close()
+
+    async def _probe_source(
+        self, port: pb.PortConfig, backends: Sequence[Backend], probe: pb.PortProbe
+    ) -> None:
+        with_ipv6 = [each for each in backends if self._dialer.has_ipv6(each)]
+        if len(with_ipv6) < len(backends):
+            probe.ipv6_masqueraded = (
+                "a task has no IPv6, because of its node's kernel or version, or an MTU below 1280"
+            )
+        for error in await self._refusals(port, with_ipv6, socket.AF_INET6):
+            if isinstance(error, ConnectionRefusedError):
+                probe.ipv6_masqueraded = "it listens on IPv4 only"
+            else:
+                probe.answered, probe.error = False, f"over IPv6: {error.strerror or error}"
+
+    async def _refusals(
+        self, port: pb.PortConfig, backends: Sequence[Backend], family: socket.AddressFamily
+    ) -> list[OSError]:
+        kind = socket.SOCK_DGRAM if port.protocol == pb.PORT_PROTOCOL_UDP else socket.SOCK_STREAM
+
+        async def refusal(backend: Backend) -> OSError | None:
+            host = backend.host if family == socket.AF_INET else str(ipv6_of(IPv4Address(backend.host)))
+            try:
+                return await refusal_of(self._dialer.socket_of(family, kind), (host, backend.port))
+            except OSError as error:
+                return error
+
+        return [error for error in await asyncio.gather(*map(refusal, backends)) if error is not None]
+
+
+class IngressDialer:
+    """Implements `proxy.backends.Dialer` with sockets in the ingress namespace."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._namespace: SocketNamespace | None = None
+        self._inode = 0
+        self._settled: object = None
+        self._ipv6: Mapping[str, str] = {}
+        """The IPv6 addresses of tasks, by their IPv4 addresses."""
+        self._refused_until: dict[str, float] = {}
+
+    async def settle(self, own: IPv4Address, tasks: frozenset[IPv4Address], *, verify: bool) -> None:
+        """Enters the namespace, and prepares it for IPv6 to these tasks. Raises SwarmletError, OSError."""
+        try:
+            inode = self._path.stat().st_ino
+        except FileNotFoundError:
+            raise NotFound("the ingress namespace does not exist") from None
+        if self._namespace is None or inode != self._inode:
+            await self.close()
+            self._namespace, self._inode = await asyncio.to_thread(SocketNamespace, self._path), inode
+        if self._settled == (own, tasks) and not verify:
+            return
+        is_usable = bool(tasks) and await self._namespace.run(lambda: _settle_namespace(own, tasks))
+        self._ipv6 = {str(task): str(ipv6_of(task)) for task in tasks} if is_usable else {}
+        self._settled = own, tasks
+        self._refused_until.clear()
+
+    def has_ipv6(self, backend: Backend) -> bool:
+        return backend.host in self._ipv6
+
+    async def prepare(self) -> None:
+        """`settle` has done that."""
+
+    def masquerading(self, kind: socket.SocketKind) -> socket.socket:
+        return self.socket_of(socket.AF_INET, kind)
+
+    def preserving(
+        self, kind: socket.SocketKind, backend: Backend, client: tuple[Any, ...]
+    ) -> tuple[socket.socket, str] | None:
+        is_datagram = kind == socket.SOCK_DGRAM
+        if not self.has_ipv6(backend) or not can_be_preserved(client[0]):
+            return None
+        if is_datagram and self._refused_until.get(backend.host, 0) > time.monotonic():
+            return None
+        return self._inside().transparent_socket(kind, client), self._ipv6[backend.host]
+
+    def refused_datagram(self, backend: Backend) -> None:
+        self._refused_until[backend.host] = time.monotonic() + _REFUSED_SECONDS
+
+    def socket_of(self, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
+        """A non-blocking socket in the namespace. Raises OSError."""
+        return self._inside().new_socket(family, kind)
+
+    async def close(self) -> None:
+        namespace, self._namespace, self._settled = self._namespace, None, None
+        if namespace is not None:
+            await asyncio.to_thread(namespace.close)
+
+    def _inside(self) -> SocketNamespace:
+        if self._namespace is None:
+            raise ConnectionRefusedError("the ingress namespace does not exist")
+        return self._namespace
+
+
+def _routes_of(service: pb.ServiceEndpoints, network_id: str) -> dict[PublishedPort, Route]:
+    """The service's TCP and UDP ports, with its tasks' addresses on the ingress network."""
+    forwards = ingress_ports([service], network_id, with_ipv6_only=True)
+    task_ids = {address_on(each, network_id): each.task_id for each in service.endpoints}
+
+    def backends(targets: Sequence[tuple[IPv4Address, int]]) -> tuple[Backend, ...]:
+        return tuple(Backend(task_ids[address], str(address), number) for address, number in targets)
+
+    routes = {}
+    for port in service.ports:
+        published = PublishedPort(port.protocol, port.published_port)
+        forward = forwards.get(str(published))
+        if forward is not None and port.protocol != pb.PORT_PROTOCOL_SCTP:
+            active, draining = backends(forward.targets), frozenset(backends(forward.draining))
+            routes[published] = Route(active, draining, port.host_ip, forward.preserves_source)
+    return routes
+
+
+def _tasks_with_ipv6(table: EndpointTable) -> frozenset[IPv4Address]:
+    """The addresses of the tasks that are given IPv6 on the ingress network."""
+    ingress_id = table.ingress_id
+    return frozenset(
+        address
+        for service in table.services
+        if table.preserves_ipv6(service.ports)
+        for endpoint in service.endpoints
+        if endpoint.node_id in table.nodes
+        and table.nodes[endpoint.node_id].ingress_ipv6
+        and (address := address_on(endpoint, ingress_id)) is not None
+    )
+
+
+def _settle_namespace(own: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
+    """Returns whether the ingress network can carry IPv6 here. Runs in the namespace's thread."""
+    with RouteSocket() as kernel:
+        link = find_link(kernel, name=INGRESS_INSIDE)
+        if link is None or link.mtu < IPV6_MTU_MIN or not _ADDRESSES.exists():
+            return False
+        settle_interface(kernel, link, own, tasks)
+    with netlink("the route for answers to IPv6 clients") as routes:
+        # Answers are addressed to clients, and meant for the sockets here.
+        routes.route(
+            "replace", family=socket.AF_INET6, dst="::/0", type="local", oif=_LOOPBACK, proto=PROTOCOL
+        )
+    return True
+
+
+def _has_clients() -> bool:
+    """Whether this host has an IPv6 address beyond loopback and its own links."""
+    with suppress(OSError):
+        return any(line.split()[3] == _GLOBAL_SCOPE for line in _ADDRESSES.read_text().splitlines())
+    return False

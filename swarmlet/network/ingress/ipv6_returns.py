@@ -1,0 +1,212 @@
+"""IPv6 on a task's ingress interface, so that it sees the addresses of IPv6 clients (source=preserve).
+
+The ingress network has no IPv6 subnet of its own: every member's address follows from its IPv4 address, and
+neighbours are permanent entries. Answers go back to the node that a connection came through, as in
+`policy_routing`, and the task is isolated as in `isolation`.
+
+The task gets no default route, which would make its programs try IPv6 for the internet. Only its answers find
+one, in a table that is used after the main one.
+
+Everything blocks, and runs in a thread in the namespace concerned. The rules are nftables' with both
+balancers.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Iterable
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface, IPv6Network
+from pathlib import Path
+from socket import AF_INET6
+
+from pyroute2 import IPRoute
+from pyroute2.netlink.rtnl import RTM_GETROUTE, RTM_GETRULE
+from pyroute2.netlink.rtnl.fibmsg import fibmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
+
+from swarmlet.api.networks import IPV6_MTU_MIN
+from swarmlet.network.ingress.ipv6_sockets import OWN_ADDRESSES
+from swarmlet.network.ingress.isolation import TargetPort, target_elements
+from swarmlet.network.ingress.policy_routing import (
+    PROTOCOL,
+    RETURNS_TABLE,
+    marking_rules,
+    return_elements,
+    write_routes,
+    write_setting,
+)
+from swarmlet.network.netfilter.ruletable import Elements, RuleTable
+from swarmlet.network.netlink import fdb
+from swarmlet.network.netlink.errors import netlink
+from swarmlet.network.netlink.links import Link, list_links
+from swarmlet.network.netlink.rtnetlink import Call, Change, RouteSocket, encode
+from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.virtual_services import BalancerFailed
+
+SUBNET = IPv6Network((OWN_ADDRESSES.network_address, 96))
+_SETTINGS = Path("/proc/sys/net/ipv6")
+_ANSWERS_TABLE = PROTOCOL
+_AFTER_MAIN = 32800
+_MAIN_TABLE = 254
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+_DUMPS = {RTM_GETRULE: encode(fibmsg, family=AF_INET6), RTM_GETROUTE: encode(rtmsg, family=AF_INET6)}
+
+
+def ipv6_of(address: IPv4Address) -> IPv6Address:
+    """The IPv6 address of the node or task that has this one on the ingress network."""
+    return SUBNET[int(address)]
+
+
+def has_ipv6() -> bool:
+    """Whether the kernel has IPv6. Other namespaces can use it even if the host's interfaces do not."""
+    return _SETTINGS.exists()
+
+
+def settle_interface(kernel: RouteSocket, link: Link, own: IPv4Address, peers: Iterable[IPv4Address]) -> int:
+    """Gives an interface on the ingress network its IPv6 address and these neighbours, and no others.
+
+    Returns how much was missing. Raises BalancerFailed, OSError.
+    """
+    settings = {"accept_ra": "0", "addr_gen_mode": "1", "disable_ipv6": "0"}
+    missing = sum(write_setting(_SETTINGS / "conf" / link.name / k, v) for k, v in settings.items())
+    address = IPv6Interface((ipv6_of(own), SUBNET.prefixlen))
+    changes: list[Change | Call] = []
+    if address not in fdb.list_addresses(kernel, link.index):
+        changes.append(fdb.add_address(link.index, address))
+    desired = {ipv6_of(peer).packed: peer for peer in peers}
+    entries = fdb.list_neighbours(kernel, link.index)
+    found = {each.address for each in entries if each.state == fdb.PERMANENT and len(each.address) > 4}
+    changes += [fdb.remove_neighbour(link.index, each) for each in found - desired.keys()]
+    for each in desired.keys() - found:
+        mac = bytes.fromhex(mac_of(desired[each]).replace(":", ""))
+        changes.append(fdb.add_neighbour(link.index, each, mac))
+    if refusals := kernel.apply(changes):
+        raise BalancerFailed(f"the kernel refused IPv6 on the ingress network: {refusals[0].text}")
+    return missing + len(changes)
+
+
+class Ipv6ReturnPaths:
+    """For one task, until its namespace ends."""
+
+    def __init__(self, address: IPv4Address) -> None:
+        """`address`: the task's own on the ingress network."""
+        self._address = address
+        self._table = RuleTable[object, IPv4Address | TargetPort](RETURNS_TABLE, _elements, family="ip6")
+        self._known: tuple[frozenset[IPv4Address], frozenset[TargetPort]] | None = None
+        self._stood: frozenset[bytes] = frozenset()
+        """The kernel's rules and routes when they were last found complete."""
+        self._default_source = ""
+
+    def sync(self, nodes: Iterable[IPv4Address], ports: Iterable[TargetPort], *, verify: bool = False) -> int:
+        """Lets these nodes connect to these ports, and makes the ways back. As `ReturnPaths.sync`."""
+        known, desired = self._known, (frozenset(nodes), frozenset(ports))
+        if desired == known and not verify:
+            return 0
+        self._known = None
+        try:
+            with RouteSocket() as kernel:
+                repaired = self._write(kernel, *desired, is_changed=desired != known)
+        except OSError as error:
+            raise BalancerFailed(f"cannot give the task IPv6 on the ingress network: {error}") from error
+        self._known = desired
+        return repaired if desired == known else 0
+
+    def close(self) -> None:
+        self._table.close()
+
+    def _write(
+        self,
+        kernel: RouteSocket,
+        nodes: frozenset[IPv4Address],
+        ports: frozenset[TargetPort],
+        *,
+        is_changed: bool,
+    ) -> int:
+        mac = mac_of(self._address)
+        link = next((each for each in list_links(kernel).values() if each.mac.hex(":") == mac), None)
+        # The engine turns IPv6 off before it sets the interface up.
+        if link is None or not link.up:
+            raise BalancerFailed(f"the task has no interface with the address {self._address}")
+        if link.mtu < IPV6_MTU_MIN:
+            return 0
+        own = ipv6_of(self._address)
+        elements: dict[object, IPv4Address | TargetPort] = {each: each for each in nodes | ports}
+        # The filter stands before the interface has an address.
+        repaired = self._table.write(_rules(link.name, own, self._default_source), elements, verify=True)
+        # Nodes learn from a refusal that a UDP server listens on IPv4 only.
+        repaired += write_setting(_SETTINGS / "icmp/ratelimit", "0")
+        repaired += settle_interface(kernel, link, self._address, nodes)
+        seen = _seen(kernel)
+        if is_changed or seen != self._stood:
+            with netlink("a return route to IPv6 clients") as routes:
+                repaired += write_routes(routes, link.index, nodes, nodes, AF_INET6, ipv6_of)
+                repaired += _write_first_routes(routes, link.index, own, ports)
+                self._default_source = _default_source(routes)
+            self._table.write(_rules(link.name, own, self._default_source), elements)
+            self._stood = seen
+        return repaired
+
+
+def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
+    arriving, opening = f'iifname "{interface}"', 'oifname != "lo" ct direction original'
+    commands = [
+        *(command.replace(" ip TABLE ", " ip6 TABLE ") for command in marking_rules(interface, "")),
+        "add set ip6 TABLE targets { type inet_proto . inet_service; }",
+        "add chain ip6 TABLE admit { type filter hook prerouting priority -140; }",
+        f"add rule ip6 TABLE admit {arriving} ct state established,related accept",
+        f"add rule ip6 TABLE admit {arriving} ip6 daddr {own} meta l4proto . th dport @targets accept",
+        f"add rule ip6 TABLE admit {arriving} drop",
+        "add chain ip6 TABLE leaving { type filter hook output priority 0; }",
+        f"add rule ip6 TABLE leaving ip6 daddr {SUBNET} {opening} reject",
+        f"add rule ip6 TABLE leaving ip6 saddr {own} {opening} reject",
+    ]
+    if default_source:
+        # As `TaskEnd.own`.
+        commands += [
+            "add chain ip6 TABLE own { type nat hook prerouting priority -100; }",
+            f"add rule ip6 TABLE own {arriving} meta l4proto udp dnat to {default_source}",
+        ]
+    return "\n".join(commands).replace(" ip6 TABLE ", f" ip6 {RETURNS_TABLE} ")
+
+
+def _elements(values: Iterable[IPv4Address | TargetPort]) -> Elements:
+    listed = list(values)
+    return {
+        **return_elements(each for each in listed if isinstance(each, IPv4Address)),
+        **target_elements(each for each in listed if isinstance(each, TargetPort)),
+    }
+
+
+def _write_first_routes(kernel: IPRoute, index: int, own: IPv6Address, ports: Collection[TargetPort]) -> int:
+    """An answer needs some route before its mark can choose the right one. Returns the number of changes.
+
+    Answers are told by their source port. A rule for the source address would also match the task's own
+    connections, since the kernel gives them that address if it finds no other.
+    """
+    table = {"family": AF_INET6, "table": _ANSWERS_TABLE}
+    missing = not list(kernel.get_routes(**table))
+    kernel.route("replace", dst="::/0", oif=index, prefsrc=str(own), proto=PROTOCOL, **table)
+    desired: set[tuple[int, str | None]] = {(socket.IPPROTO_ICMPV6, None)}
+    desired |= {(_PROTOCOLS[name], f"{number}:{number}") for name, number in ports if name in _PROTOCOLS}
+    found = {
+        (rule.get_attr("FRA_IP_PROTO"), rule.get_attr("FRA_SPORT_RANGE"))
+        for rule in kernel.get_rules(family=AF_INET6)
+        if (rule.get_attr("FRA_PROTOCOL"), rule.get_attr("FRA_PRIORITY")) == (PROTOCOL, _AFTER_MAIN)
+    }
+    for protocol, numbers in desired ^ found:
+        selector = {"FRA_IP_PROTO": protocol} | ({"FRA_SPORT_RANGE": numbers} if numbers else {})
+        command = "add" if (protocol, numbers) in desired else "del"
+        kernel.rule(command, priority=_AFTER_MAIN, FRA_PROTOCOL=PROTOCOL, **table, **selector)
+    return missing + len(desired ^ found)
+
+
+def _default_source(kernel: IPRoute) -> str:
+    """The source address of packets that take the task's own default route; empty if it has none."""
+    if not any(route["dst_len"] == 0 for route in kernel.get_routes(family=AF_INET6, table=_MAIN_TABLE)):
+        return ""
+    # From the network for documentation (RFC 3849). Nothing is sent.
+    return str(kernel.route("get", dst="2001:db8::1", family=AF_INET6)[0].get_attr("RTA_PREFSRC") or "")
+
+
+def _seen(kernel: RouteSocket) -> frozenset[bytes]:
+    return frozenset(each for kind, request in _DUMPS.items() for each in kernel.dump(kind, request))
