@@ -263,6 +263,12 @@ class SimulatedController:
 
         return Attachment(echo() if spec.command else self.logs(NEWS), lambda: task.exit_code or 0)
 
+    async def connect(self, spec: pb.ExecSpec) -> Execution:
+        task = self._existing()
+        return Attachment(
+            self.logs(pb.LogOptions(stdout=True, follow=True, tail=-1)), lambda: task.exit_code or 0
+        )
+
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         await self.execute(spec)
 

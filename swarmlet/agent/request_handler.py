@@ -14,6 +14,7 @@ import structlog
 
 from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.stats import measured
+from swarmlet.agent.taskmachine import TaskMachine
 from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
@@ -30,6 +31,8 @@ log = structlog.get_logger(__name__)
 class _Work:
     call: pb.AgentCall
     execution: Execution | None = None
+    one_off: TaskMachine | None = None
+    """The task that ends with this call."""
     inputs: asyncio.Queue[pb.ExecInput] = field(default_factory=lambda: asyncio.Queue(1))
     """Of a call about a volume."""
 
@@ -77,6 +80,8 @@ class RequestHandler:
             # The caller has gone, or the session has ended.
             log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
         finally:
+            if work.one_off is not None:
+                work.one_off.desire(pb.TASK_STATE_SHUTDOWN)
             # To the end: this task may be cancelled twice, by the broken stream and by the manager.
             if work.execution is not None:
                 await self._closing.see_through(work.execution.close())
@@ -135,7 +140,10 @@ class RequestHandler:
                 yield pb.ExecOutput(started=started)
                 yield pb.ExecOutput(exit_code=0)
                 return
-            work.execution = execution = await machine.controller.execute(requested.spec)
+            if requested.start:
+                execution = await _start(work, machine)
+            else:
+                work.execution = execution = await machine.controller.execute(requested.spec)
         except TaskFailed as error:
             if error.exit_code is None:
                 raise
@@ -150,6 +158,20 @@ class RequestHandler:
             is_error = stream == pb.LOG_STREAM_STDERR
             yield pb.ExecOutput(stderr=data) if is_error else pb.ExecOutput(stdout=data)
         yield pb.ExecOutput(exit_code=await execution.exit_code())
+
+
+async def _start(work: _Work, machine: TaskMachine) -> Execution:
+    """Connects first, so that no output is lost. Raises TaskFailed."""
+    if machine.task.one_off != pb.ONE_OFF_RUN or machine.status.state != pb.TASK_STATE_READY:
+        raise TaskFailed("the task does not wait for a client")
+    spec = work.call.exec.spec
+    work.one_off = machine
+    work.execution = await machine.controller.connect(spec)
+    await machine.start_for_client()
+    if spec.tty:
+        # An engine accepts no size before the start.
+        await work.execution.resize(spec.size)
+    return work.execution
 
 
 async def _give(execution: Execution, message: pb.ExecInput) -> None:

@@ -11,6 +11,7 @@ import structlog
 from swarmlet.agent.taskmachine import TaskMachine
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
+from swarmlet.api.taskstate import place_of
 from swarmlet.runtime.base import Usage
 
 INTERVAL_SECONDS = 1.0
@@ -73,7 +74,11 @@ class UsageMeter:
                     await self._interval_changed.wait()
                 continue
             before = self._before
-            scaled = [m for m in self._worker.machines() if m.task.service_id in self._service_ids]
+            scaled = [
+                m
+                for m in self._worker.machines()
+                if m.task.service_id in self._service_ids and not m.task.one_off
+            ]
             found = await look_at([m for m in scaled if m.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX])
             self._before = {task_id: look for task_id, (_, look) in found.items()}
             if before or found:
@@ -112,7 +117,7 @@ def _cpus_used(before: _Seen, now: _Seen) -> float:
 
 def name_of(task: pb.Task) -> str:
     """As users know it: by its service and slot, or node."""
-    return f"{task.service_name}.{task.slot or task.node_id}"
+    return f"{task.service_name}.{place_of(task)}"
 
 
 def _stats(task: pb.Task, seen: _Seen, before: _Seen | None) -> pb.TaskStats:

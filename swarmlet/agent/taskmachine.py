@@ -8,8 +8,9 @@ states only move forward, and so does the desired one.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 
 import structlog
@@ -22,7 +23,11 @@ from swarmlet.util.task_set import first_of
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0
+OUTPUT_LINES = 20
+OUTPUT_LENGTH_MAX = 2_000
+OUTPUT_SECONDS = 5.0
 LOST_MESSAGE = "task was not found on its node after a restart"
+_CONTROL = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 log = structlog.get_logger(__name__)
 
@@ -50,6 +55,12 @@ class TaskMachine:
         self.status = pb.TaskStatus()
         self.status.CopyFrom(task.status)
         self.desired = task.desired_state
+        if task.one_off == pb.ONE_OFF_RUN and task.status.state >= pb.TASK_STATE_STARTING:
+            # Its client was connected to the daemon before this one.
+            self.desired = max(self.desired, pb.TASK_STATE_SHUTDOWN)
+        self._has_client = asyncio.Event()
+        self._has_run = False
+        self._output = ""
         self.controller = make_controller(self._progress)
         self._network = network
         self._now = now
@@ -89,6 +100,13 @@ class TaskMachine:
         while self.status.state < state:
             await self._status_changed.wait()
 
+    async def start_for_client(self) -> None:
+        """Lets the task of `service run` start, and returns once it has. Raises TaskFailed."""
+        self._has_client.set()
+        await self.reached(pb.TASK_STATE_RUNNING)
+        if not self._has_run:
+            raise TaskFailed(self.status.err or "the task was stopped before it started")
+
     async def _run(self) -> None:
         if not self.has_ended and taskstate.is_to_run(self.desired):
             await first_of(self._live(), self._stop_requested())
@@ -113,6 +131,7 @@ class TaskMachine:
         except TaskRejected as error:
             self._end(pb.TASK_STATE_REJECTED, str(error))
         except TaskFailed as error:
+            await self._keep_output()
             self._end(
                 pb.TASK_STATE_FAILED,
                 str(error),
@@ -130,9 +149,12 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_READY, "prepared")
         while self.desired < pb.TASK_STATE_RUNNING:
             await self._desired_changed.wait()
+        if self.task.one_off == pb.ONE_OFF_RUN:
+            await self._has_client.wait()
         await self._after_those_that_stop()
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with self._running(self.task, self.controller):
+            self._has_run = True
             addresses = await self._expose()
             self._enter(pb.TASK_STATE_RUNNING, "started", addresses)
             await self.controller.wait()
@@ -165,9 +187,24 @@ class TaskMachine:
         except Exception as error:
             log.warning("task did not stop as told, killing it", task=self.task.id, error=str(error))
             await insist("kill", self.task.id, self.controller.terminate)
+        await self._keep_output()
         self._enter(pb.TASK_STATE_SHUTDOWN, "shutdown")
 
     # ---- reporting
+
+    async def _keep_output(self) -> None:
+        """Reads the last lines of a pre_start step for its final status, as far as its log driver allows."""
+        if self.task.one_off != pb.ONE_OFF_PRE_START:
+            return
+        lines = []
+        with suppress(TaskFailed, OSError):
+            async with asyncio.timeout(OUTPUT_SECONDS):
+                options = pb.LogOptions(stdout=True, stderr=True, tail=OUTPUT_LINES)
+                async for record in self.controller.logs(options):
+                    lines.append(record.data[-OUTPUT_LENGTH_MAX:].decode(errors="replace"))
+        # It is shown by clients that pass control characters on to the terminal.
+        text = _CONTROL.sub("", "\n".join(lines))
+        self._output = text[-OUTPUT_LENGTH_MAX:].strip("\n")
 
     def _progress(self, message: str) -> None:
         if not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
@@ -207,7 +244,7 @@ class TaskMachine:
         self._publish(status)
 
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:
-        status = pb.TaskStatus(state=state, message=message)
+        status = pb.TaskStatus(state=state, message=message, output=self._output)
         status.timestamp.FromDatetime(self._now())
         container = self.controller.container_status()
         if container is not None:

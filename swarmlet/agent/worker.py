@@ -317,6 +317,8 @@ def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange)
 
 def _slot_of(task: pb.Task) -> tuple[str, int]:
     """By the service's name: a service that was removed and created again has the same volumes."""
+    if task.one_off:
+        return task.id, 0
     return task.service_name or task.service_id, task.slot
 
 

@@ -16,6 +16,7 @@ CLUSTER_NAME = "default"
 """The only name that a swarm can have, as in Docker."""
 RESTART_DELAY_NS = 5 * 10**9
 UPDATE_MONITOR_NS = 5 * 10**9
+PRE_START_TIMEOUT_NS = 600 * 10**9
 STICKY_WAIT_NS = 300 * 10**9
 STOP_GRACE_PERIOD_NS = 10 * 10**9
 

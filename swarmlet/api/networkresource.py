@@ -64,7 +64,7 @@ def network_services(
             shown[service.spec.name] = {"VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": []}
     for task in tasks:
         for attachment in task.networks_attachments:
-            if attachment.network.id != network.id or is_terminal(task.status.state):
+            if attachment.network.id != network.id or is_terminal(task.status.state) or task.one_off:
                 continue
             entry = shown.get(task.service_name)
             if entry is not None:

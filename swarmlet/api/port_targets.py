@@ -93,6 +93,11 @@ def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
     return _targets(desired) <= _targets(own) and _on_host(desired) == _on_host(own)
 
 
+def ports_of_task(spec: pb.EndpointSpec) -> list[object]:
+    """All that `serves` compares, in a fixed order."""
+    return [sorted(_targets(spec)), sorted(_on_host(spec)), sorted(target_ports(spec.routes))]
+
+
 def _targets(spec: pb.EndpointSpec) -> set[tuple[int, int]]:
     return {(p.protocol, p.target_port) for p in spec.ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS}
 

@@ -18,7 +18,10 @@ PRIVILEGES: Final = ("privileged", "devices", "security-opt")
 
 def spec_refusal(cluster: pb.Cluster | None, spec: pb.ServiceSpec) -> str:
     """Like `refusal`, for all that the service requests."""
-    return refusal(cluster, requested_privileges(spec.task_template.container_spec.privileges))
+    requested = requested_privileges(spec.task_template.container_spec.privileges)
+    if "privileged" not in requested and any(step.privileged for step in spec.pre_start.steps):
+        requested.insert(0, "privileged")
+    return refusal(cluster, requested)
 
 
 def refusal(cluster: pb.Cluster | None, requested: Sequence[str]) -> str:

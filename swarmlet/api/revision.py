@@ -1,4 +1,5 @@
-"""Decides whether a task matches its service's current spec or has to be replaced.
+"""Decides whether a task matches its service's current spec or has to be replaced, and whether a
+gate holds that spec back (`manager.orchestrator.gate`).
 
 Shared by all that have to come to the same result: the manager, which replaces tasks, and what waits for it.
 """
@@ -6,10 +7,13 @@ Shared by all that have to come to the same result: the manager, which replaces 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.port_targets import serves
+
+IN_PROGRESS = "update in progress"
 
 
 class Revision:
@@ -49,3 +53,30 @@ class Revision:
                 copy.ClearField("placement")
             verdict = self._verdicts[key] = (differs, mine == desired)
         return verdict
+
+
+def has_gates(spec: pb.ServiceSpec) -> bool:
+    return bool(spec.canary.tasks or spec.pre_start.steps)
+
+
+def is_unseen(service: pb.Service) -> bool:
+    """Whether the orchestrator has yet to decide if the present spec is held back."""
+    is_gated = service.HasField("gate") or has_gates(service.spec)
+    return is_gated and service.gate.spec_version != service.spec_version
+
+
+def is_held_back(service: pb.Service) -> bool:
+    """Whether the newest revision has yet to pass its pre_start steps or its canaries."""
+    return service.gate.stage != pb.ROLLOUT_STAGE_RELEASED
+
+
+def release(service: pb.Service, now: datetime) -> None:
+    """Lets the newest revision spread to all tasks."""
+    gate, status = service.gate, service.update_status
+    was_stopped = is_held_back(service) and status.state in (pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
+    gate.CopyFrom(pb.RolloutGate(spec_version=gate.spec_version, digest=gate.digest))
+    if was_stopped:
+        if status.state == pb.UPDATE_STATE_PAUSED:
+            # What has failed so far is known to the user, and does not count.
+            status.started_at.FromDatetime(now)
+        status.state, status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS

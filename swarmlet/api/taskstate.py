@@ -50,3 +50,10 @@ def is_running(task: pb.Task) -> bool:
 def is_occupying(task: pb.Task) -> bool:
     """Whether the task uses, or may still use, resources of the node it was given to."""
     return bool(task.node_id) and pb.TASK_STATE_ASSIGNED <= task.status.state <= pb.TASK_STATE_RUNNING
+
+
+def place_of(task: pb.Task) -> str:
+    """What follows the service in a task's name: the slot, a global task's node, or a one-off task's kind."""
+    if task.one_off:
+        return "run" if task.one_off == pb.ONE_OFF_RUN else "pre_start"
+    return str(task.slot or task.node_id)

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.taskstate import place_of
 from swarmlet.util.gotemplate.functions import Functions
 from swarmlet.util.gotemplate.template import Fields, Template, TemplateError
 
@@ -24,7 +25,7 @@ _WORK_MAX = 250_000
 
 def container_name(task: pb.Task) -> str:
     """`service.slot.taskid`, or `service.nodeid.taskid` for a global service, as Docker names containers."""
-    return f"{task.service_name or task.service_id}.{task.slot or task.node_id}.{task.id}"
+    return f"{task.service_name or task.service_id}.{place_of(task)}.{task.id}"
 
 
 def context_for(task: pb.Task, hostname: str, platform: pb.Platform, address: str | None = None) -> Fields:

@@ -217,6 +217,7 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
     found = {
         **spec,
         **spec.get("EndpointSpec", {}),
+        **{gate + key: value for gate in ("Canary", "PreStart") for key, value in spec.get(gate, {}).items()},
         **settings,
         **settings.get("Schedule", {}),
         **template.get("RestartPolicy", {}),

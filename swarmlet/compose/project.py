@@ -15,7 +15,7 @@ from swarmlet.compose.envfile import add_dotenv, variables_in
 from swarmlet.compose.field_types import Location
 from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
-from swarmlet.compose.schema import DEPRECATED, FILE, SERVICE
+from swarmlet.compose.schema import DEPRECATED, EXTENSION, FILE, SERVICE
 from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse
 from swarmlet.util.textfile import decode
 
@@ -337,6 +337,10 @@ class _Reader:
                 key: self._passed_on(key) if value is None else value or self.environment.get(key, "")
                 for key, value in given.items()
             }
+        for owner in (service, service.get(EXTENSION, {})):
+            for step in owner.get("pre_start", ()):
+                variables = step.get("environment", {})
+                variables.update({key: self._passed_on(key) for key in variables if variables[key] is None})
         return service
 
     def _passed_on(self, name: str) -> str | None:

@@ -74,7 +74,7 @@ _UNUSED_IN_SERVICES = (
     *("cpu_rt_runtime", "cpu_shares", "cpuset", "develop", "device_cgroup_rules", "devices", "domainname"),
     *("expose", "external_links", "gpus", "ipc", "label_file", "links", "mac_address", "mem_swappiness"),
     *("memswap_limit", "models", "network_mode", "oom_kill_disable", "pid", "platform", "post_start"),
-    *("pre_start", "pre_stop", "privileged", "provider", "pull_policy", "pull_refresh_after", "runtime"),
+    *("pre_stop", "privileged", "provider", "pull_policy", "pull_refresh_after", "runtime"),
     *("security_opt", "shm_size", "storage_opt", "tmpfs", "use_api_socket", "userns_mode", "uts"),
     "volumes_from",
 )
@@ -171,6 +171,20 @@ SCHEDULE = Record(
         "cron_timezone": Text(api="TimeZone"),
     }
 )
+_PRE_START = Items(
+    Record(
+        {
+            "command": Command(api="Args"),
+            "entrypoint": Command(api="Command"),
+            "environment": Environment(alone=None, api="Env"),
+            "image": Text(api="Image"),
+            "per_replica": Flag(),
+            "privileged": Flag(api="Privileged"),
+            "user": Text(api="User"),
+            "working_dir": Text(api="Dir"),
+        }
+    )
+)
 EXTRAS = Record(
     {
         "autoscale": Record(
@@ -186,6 +200,11 @@ EXTRAS = Record(
         ),
         **SCHEDULE.fields,
         "follow_image": Duration(api="FollowImage"),
+        "update_canary": Count(api="CanaryTasks"),
+        "update_canary_wait": Duration(api="CanaryWait"),
+        # Also here, since Docker's client refuses a file that has it among the service's own keys.
+        "pre_start": replace(_PRE_START, api="PreStartSteps"),
+        "pre_start_timeout": Duration(api="PreStartTimeout"),
         "restart_max_delay": Duration(api="MaxDelay"),
         "routes": Routes(Route(), api="Routes"),
         "pin_volumes": Flag(api="PinVolumes"),
@@ -320,6 +339,7 @@ SERVICE = _Service(
         "oom_score_adj": Integer(least=-1000, api="OomScoreAdj"),
         "pids_limit": Integer(),
         "ports": Ports(Port(PORT)),
+        "pre_start": _PRE_START,
         "profiles": Items(Text()),
         "read_only": Flag(api="ReadOnly"),
         "restart": Text(),

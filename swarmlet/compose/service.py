@@ -79,6 +79,8 @@ class ServiceConverter:
                 "Ports": self._ports(),
                 "Routes": self._extras.get("Routes"),
             },
+            "Canary": _given(Tasks=self._extras.get("CanaryTasks"), Wait=self._extras.get("CanaryWait")),
+            "PreStart": _given(Steps=self._pre_start(), Timeout=self._extras.get("PreStartTimeout")),
         }
 
     def _refuse(self, text: str, *keys: str) -> None:
@@ -122,6 +124,22 @@ class ServiceConverter:
             return {"Replicated": {"Replicas": replicas, "Autoscale": autoscale}}
         job = {"MaxConcurrent": replicas, "TotalCompletions": replicas, "Schedule": self._schedule()}
         return {"ReplicatedJob": job}
+
+    def _pre_start(self) -> list[dict[str, Any]]:
+        if "pre_start" in self._service and "pre_start" in self._extension:
+            self._refuse(f"pre_start is also below {schema.EXTENSION}: keep one of them", "pre_start")
+        is_own = "pre_start" in self._service
+        steps = (self._service if is_own else self._extension).get("pre_start", [])
+        if any(step.get("per_replica") for step in steps):
+            keys = ("pre_start",) if is_own else (schema.EXTENSION, "pre_start")
+            self._refuse("pre_start runs once per rollout: per_replica is not supported", *keys)
+        found: list[dict[str, Any]] = schema.SERVICE.fields["pre_start"].to_api(steps)
+        for step in found:
+            if step.get("Image"):
+                step["Image"] = with_tag(step["Image"])
+            if step.get("Command") == []:
+                step["Command"] = [""]
+        return found
 
     def _schedule(self) -> dict[str, Any] | None:
         if not self._extension.get("cron"):
@@ -219,6 +237,10 @@ class ServiceConverter:
         if match[1] == "on-failure":
             return {"Condition": "on-failure", "MaxAttempts": int(match[2] or 0)}
         return {"Condition": "any"}
+
+
+def _given(**values: Any) -> dict[str, Any] | None:
+    return {name: value for name, value in values.items() if value} or None
 
 
 def _mount(volume: Mapping[str, Any], project: Project) -> dict[str, Any]:

@@ -101,6 +101,7 @@ class ControlBase(ControlInterface):
             case pb.Service():
                 _hide_pull_auth(value.spec.task_template)
                 _hide_pull_auth(value.previous_spec.task_template)
+                _hide_pull_auth(value.gate.stable.spec)
             case pb.Task():
                 _hide_pull_auth(value.spec)
             case pb.Cluster():

@@ -36,6 +36,7 @@ from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
+from swarmlet.control.runs import Runs
 from swarmlet.control.usage_history import usage_history
 from swarmlet.control.watch import Watches
 
@@ -67,6 +68,7 @@ class Control(
         self.event_log = EventLog(self.store, now=self.now)
         self.store.annotate = partial(annotate, self.store)
         self.agents = AuditedAgents(self.agents, self.store)
+        self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
 
     def by(self, author: pb.Author) -> ControlInterface:
         """The same control, with its changes and commands recorded for `author`."""
@@ -103,6 +105,9 @@ class Control(
             raise NotFound(f"task {request.task_id} not found")
         await self.store.record(operation_id=request.operation_id)
         return pb.RecordExecResponse(index=self.store.applied_index)
+
+    def run_task(self, requests: AsyncIterator[pb.RunTaskRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+        return self._once(self.runs.run(requests, own_id=self.consensus.node_id))
 
     def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
         own_id = self.consensus.node_id

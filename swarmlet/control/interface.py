@@ -222,6 +222,7 @@ class ControlInterface:
     remove_access_token = _write(pb.RemoveAccessTokenRequest, pb.RemoveAccessTokenResponse)
 
     exec = _converse(pb.ExecRequest, pb.ExecOutput)
+    run_task = _converse(pb.RunTaskRequest, pb.ExecOutput)
     record_exec = _write(pb.RecordExecRequest, pb.RecordExecResponse)
     # `ForwardingControl` has a method of its own for this one.
     read_index = _read(pb.ReadIndexRequest, pb.ReadIndexResponse)

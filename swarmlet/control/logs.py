@@ -39,18 +39,22 @@ class LogSubject:
     def tasks(self, view: Tables) -> list[pb.Task]:
         if not self.has_services:
             return [task for task in map(view.tasks.get, self.task_ids) if task is not None]
-        of_services = (
-            task for service in self.services(view) for task in view.tasks.find("service", service.id)
-        )
-        return [task for task in of_services if self.slot in (0, task.slot)]
+        of_services = (task for service in self.services(view) for task in view.tasks_of(service.id))
+        return [task for task in of_services if self._is_in_slot(task)]
 
     def concerns(self, changed: object) -> bool:
         """Whether a change of this object may affect which of the services' tasks are wanted."""
         if isinstance(changed, pb.Service):
             return changed.id == self.service_id or bool(self.service_label)
-        if not isinstance(changed, pb.Task) or self.slot not in (0, changed.slot):
+        if not isinstance(changed, pb.Task) or not self._is_in_slot(changed):
             return False
         return changed.service_id == self.service_id or self._has_label(changed.service_labels)
+
+    def _is_in_slot(self, task: pb.Task) -> bool:
+        if task.one_off:
+            # The output of `service run` goes to its client alone.
+            return not self.slot and task.one_off == pb.ONE_OFF_PRE_START
+        return self.slot in (0, task.slot)
 
     def _has_label(self, labels: Mapping[str, str]) -> bool:
         name, _, value = self.service_label.partition("=")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument, NotFound
+from swarmlet.api.taskstate import place_of
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.store.tables import StoredObject, T, Table, Tables
 
@@ -53,6 +54,8 @@ def find_slot(view: Tables, reference: str) -> list[pb.Task] | None:
     service = view.services.by_name(name)
     if service is None:
         return None
+    if one_off := [task for task in view.tasks.find("one_off", service.id) if place_of(task) == place]:
+        return one_off
     tasks = view.tasks.find("service", service.id)
     if place.isdecimal():
         return [task for task in tasks if str(task.slot) == place]

@@ -78,7 +78,7 @@ def _is_wanted(value: StoredObject, request: pb.WatchRequest, services: Abstract
 def _everything(view: Tables, request: pb.WatchRequest, services: AbstractSet[str]) -> list[_Event]:
     candidates: list[StoredObject]
     if services:
-        tasks = [task for service_id in services for task in view.tasks.find("service", service_id)]
+        tasks = [task for service_id in services for task in view.tasks_of(service_id)]
         candidates = [*filter(None, map(view.services.get, services)), *tasks]
     else:
         candidates = view.all_objects()

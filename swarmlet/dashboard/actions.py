@@ -248,6 +248,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
     "service update": _update,
     "service restart": _restart,
     "service rollback": _roll_back,
+    "service promote": partial(_changed, promote=True),
     "service rebalance": partial(_changed, rebalance=True),
     "service rm": _removing("service"),
     "node update": _update_node,

@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.revision import Revision
+from swarmlet.api.revision import Revision, is_unseen
 from swarmlet.control.interface import ControlInterface
 from swarmlet.dashboard.problems import health_of
 from swarmlet.dashboard.rows import service_row, task_row
@@ -157,18 +157,20 @@ def _check_update(service: pb.Service, *, is_changed: bool) -> None:
 def _is_up(
     service: pb.Service, tasks: Mapping[str, pb.Task], nodes: Mapping[str, pb.Node], *, must_complete: bool
 ) -> bool:
+    if is_unseen(service) or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        return False
     row = service_row(service)
     revision = Revision(service, nodes.get)
 
     def is_current(task: pb.Task) -> bool:
         # What replaces no task, such as scaling, leaves them with the version before.
         return (
-            row["update"]["state"] == "completed"
+            row["update"]["state"] in ("completed", "held")
             or task.spec_version == service.spec_version
             or not revision.is_outdated(task)
         )
 
-    current = [task_row(task) for task in tasks.values() if is_current(task)]
+    current = [task_row(task) for task in tasks.values() if is_current(task) and not task.one_off]
     health = health_of(row, current, time.time())
     if row["replicas"] is None:
         # Some nodes may not have their task yet.

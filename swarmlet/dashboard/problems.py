@@ -92,6 +92,7 @@ class Problem:
 def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
     """Counts tasks as `service ls` does."""
     health, is_job = Health(), service["iteration"] is not None
+    tasks = [task for task in tasks if "oneOff" not in task]
     if is_job:
         # Of a job the newest run alone.
         tasks = [task for task in tasks if task.get("iteration") == service["iteration"]]
@@ -140,7 +141,7 @@ def is_update_to_blame(service: Row, health: Health, now: float) -> bool:
     if health.unplaced and health.placed_since_update and health.left_on:
         # The new spec had a node, which was lost.
         return False
-    if update["state"] in ("updating", "paused"):
+    if update["state"] in ("updating", "held", "paused"):
         return True
     if update["state"] != "completed" or now - update["completed"] > SUSPECT_SECONDS:
         return False
@@ -181,6 +182,9 @@ def service_problem(
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
         return problem(severity, title, update["started"], update["message"])
+    if update.get("stage") == "pre_start" and not health.running and not health.starting:
+        # A first deployment: its tasks are not due yet.
+        return None
     if is_short and (has_failed or is_late):
         title = f"{name} does not run" if severity == CRITICAL else f"{name} has {count}"
         return problem(severity, title, health.reason_at or health.waiting_since or service["updated"])

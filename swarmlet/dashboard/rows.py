@@ -21,6 +21,8 @@ from swarmlet.store.volumes import ignores_claims
 
 Row = dict[str, Any]
 
+_STAGES = {pb.ROLLOUT_STAGE_PRE_START: "pre_start", pb.ROLLOUT_STAGE_CANARY: "canary"}
+
 
 def seconds(time: Timestamp) -> float:
     return round(time.seconds + time.nanos / 1e9, 3)
@@ -73,6 +75,8 @@ def service_row(service: pb.Service) -> Row:
             "message": update.message,
             "started": seconds(update.started_at),
             "completed": seconds(update.completed_at),
+            "output": update.output,
+            "stage": _STAGES.get(service.gate.stage, ""),
         },
         "ports": [
             {
@@ -144,6 +148,7 @@ def task_row(task: pb.Task) -> Row:
         "message": status.message if status.err else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,
+        "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }

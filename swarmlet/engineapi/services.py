@@ -108,6 +108,12 @@ async def _get(request: web.Request) -> pb.Service:
 
 def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:
     shown = to_docker(service) | {"Spec": _shown_spec(service.spec)}
+    status = service.update_status
+    if status.state == pb.UPDATE_STATE_HELD:
+        # The only state in which Docker's clients stop waiting and print the message.
+        shown["UpdateStatus"]["State"] = "paused"
+    elif status.output:
+        shown["UpdateStatus"]["Message"] = f"{status.message}\n{status.output}"
     if not (service.endpoint.ports or service.endpoint.virtual_ips):
         shown["Endpoint"] = {"Spec": {}}
     # Not after any later change, such as another client's update or a rollback.

@@ -48,7 +48,9 @@ DISPLAYS = web.AppKey("displays", Displays)
 async def list_tasks(request: web.Request) -> web.Response:
     filters = filters_of(request)
     control = await _await_change(request, filters)
-    found = (await control.list_tasks(pb.ListTasksRequest(filters=filters))).tasks
+    listed = await control.list_tasks(pb.ListTasksRequest(filters=filters))
+    # Proxies and Prometheus would take one-off tasks for replicas.
+    found = [task for task in listed.tasks if not task.one_off]
     if any(each.key == _FILTER for each in filters):
         # The display counts a job's tasks from 0, as Docker's swarm.
         for task in found:

@@ -123,7 +123,7 @@ class LogBroker:
     def names(self, task_ids: Iterable[str]) -> list[str]:
         """The names by which users know the tasks' slots, without duplicates."""
         tasks = filter(None, map(self.store.view.tasks.get, sorted(task_ids)))
-        return sorted({f"{task.service_name}.{task.slot or task.node_id}" for task in tasks})
+        return sorted({f"{task.service_name}.{taskstate.place_of(task)}" for task in tasks})
 
     # ---- which tasks
 

@@ -22,6 +22,7 @@ from swarmlet.control.agents import AgentCaller
 from swarmlet.control.resources.volume_calls import call_node
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.volumes import users_of, write_claim
 from swarmlet.store.watch import WatchOverflow
@@ -98,7 +99,9 @@ class _Move:
                 if node is None or node.status.state == pb.NODE_STATE_DOWN:
                     raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
                 await self._store.batch(
-                    replace(PlanContext(view, service, self._now()), task)
+                    stop(task.id, self._now())
+                    if task.one_off
+                    else replace(PlanContext(view, service, self._now()), task)
                     for task in users
                     if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
                 )

@@ -432,6 +432,7 @@ class Manager:
                     group.create_task(follower.run(), name="images")
                     certificates = keep_certificates(self.store, self._authority, self._now)
                     group.create_task(certificates, name="certificates")
+                    group.create_task(self._control.runs.remove_abandoned(), name="one-off tasks")
                     self.controllers = [
                         ReconcileLoop(self.store, controller, now=self._now)
                         for controller in all_controllers(self.dispatcher.usage)

@@ -124,7 +124,7 @@ async def _evacuate(swarm: SwarmNode) -> None:
 def _replacements_start(view: Tables, node_id: str) -> bool:
     """Whether a task of this node has a first successor that is still on its way to running."""
     for old in view.tasks.find("node", node_id):
-        if not old.slot:
+        if not old.slot or old.one_off:
             continue
         later = [
             task

@@ -171,6 +171,12 @@ class TaskController(Protocol):
         Raises TaskFailed; it has an exit code if the command cannot be run.
         """
 
+    async def connect(self, spec: pb.ExecSpec) -> Execution:
+        """Connects to the task's own program between `prepare` and `start`. Raises TaskFailed.
+
+        Read and write only after the start. The program does not end with the connection.
+        """
+
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         """Starts a command without a connection to a user; it ends with the task. Raises like `execute`."""
 

@@ -141,6 +141,9 @@ class Deployment:
             if is_changed or is_paused(service) or spec.task_template.container_spec.pull_auth:
                 with _failing_to(f"update service {spec.name}"):
                     response = await self._update(spec, service)
+                    if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
+                        # Scaling alone does not try a failed pre_start again; deploying does.
+                        response = await self._update(spec, response.service)
                 service, warnings = response.service, response.warnings
         del self.pending[change.key]
         for warning in warnings:

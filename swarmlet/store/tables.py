@@ -250,7 +250,9 @@ class Tables:
         self.tasks = Table(
             pb.Task,
             indexes={
-                "service": lambda t: [t.service_id],
+                # One-off tasks are no replicas: nothing that counts, replaces or routes to those sees them.
+                "service": lambda t: [] if t.one_off else [t.service_id],
+                "one_off": lambda t: [t.service_id] if t.one_off else [],
                 "slot": lambda t: [slot_key(t)],
                 "node": lambda t: [t.node_id] if t.node_id else [],
                 "state": lambda t: [t.status.state],
@@ -331,6 +333,10 @@ class Tables:
         cluster = self.cluster()
         return cluster.feature_level if cluster is not None else 0
 
+    def tasks_of(self, service_id: str) -> list[pb.Task]:
+        """A service's tasks together with its one-off tasks."""
+        return self.tasks.find("service", service_id) + self.tasks.find("one_off", service_id)
+
     def ingress_network(self) -> pb.Network | None:
         return next(iter(self.networks.find("ingress", True)), None)
 
@@ -369,6 +375,9 @@ SlotKey = tuple[str, int, str]
 
 def slot_key(task: pb.Task) -> SlotKey:
     """Shared by tasks that replace each other: the slot of a replicated service, the node of a global one."""
+    if task.one_off:
+        # The tasks of pre_start have one history.
+        return (task.service_id, 0, task.id if task.one_off == pb.ONE_OFF_RUN else "pre_start")
     return (task.service_id, task.slot, "" if task.slot else task.node_id)
 
 

@@ -292,6 +292,22 @@ async def test_the_history_of_a_service_names_authors_and_leads_back_to_a_revisi
     lab.swarmlet("service", "rm", "blog")
 
 
+async def test_a_held_update_is_shown_and_promoted(browser: Browser, lab: Commands) -> None:
+    lab.create("shop", "--update-canary", "1", "--pre-start", "true", "shop:1", "sleep", "3600", replicas=2)
+    lab.swarmlet("service", "update", "--no-resolve-image", "--image", "shop:2", "shop")
+
+    async with visiting(browser, lab) as page:
+        await page.click("Services", within="nav")
+        await page.sees("held at its canaries")
+        await page.click("shop")
+        await page.sees("1 of 2 tasks on the new revision")
+        await page.click("Promote")
+        await page.click("Promote", within="dialog")
+        await page.until("!document.querySelector('[aria-label=Canary]')")
+
+    lab.until(lambda: [task["Image"] for task in lab.tasks("shop")] == ["shop:2"] * 2, "the update")
+
+
 async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_shown_with_the_way_out(
     browser: Browser, lab: Commands
 ) -> None:

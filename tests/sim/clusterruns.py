@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -14,6 +14,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.revision import is_held_back, is_unseen
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.clusterworld import ZONES, ClusterWorld, run_in
 from tests.sim.engine import BAD_IMAGES
@@ -129,8 +130,23 @@ class ClusterRun:
             for service in list(world.invariants.truth.view.services):
                 if is_bad(service):
                     await user.insist(lambda service=service: user.update(service.id, image="ok:repaired"))
+            await pass_gates(user)
 
         await run_in(people, repair)
+
+
+async def pass_gates(user: User) -> None:
+    """Promotes what is held, and deploys again where pre_start has failed."""
+    world = user.world
+    deadline = world.time() + 2 * SETTLE_SECONDS
+    while waiting := [s for s in world.invariants.truth.view.services if is_unseen(s) or is_held_back(s)]:
+        if world.time() > deadline:
+            world.invariants.violation(f"{waiting[0].spec.name} does not pass its gate")
+            return
+        for service in waiting:
+            with suppress(SwarmletError, GaveUp):
+                await user.update(service.id, promote=service.gate.stage == pb.ROLLOUT_STAGE_CANARY)
+        await asyncio.sleep(2.0)
 
 
 def is_bad(service: pb.Service) -> bool:

@@ -37,6 +37,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     steps = list(_faults(rng, names, seconds))
     for number in range(USERS):
         steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
+    steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))
     for number in READERS:
         steps += _uses_of_registers(random.Random(f"wishes {number} {seed}"), number, seconds)
     return Schedule("cluster", seed, seconds, world, tuple(sorted(steps, key=lambda step: step.at)))
@@ -106,6 +107,24 @@ def _random_service(rng: random.Random, name: str) -> dict[str, Any]:
         "cpus": cpus,
         "runs_to_end": rng.random() < 0.25,
     }
+
+
+def _with_gates(rng: random.Random, steps: list[Step], seconds: float) -> Iterator[Step]:
+    """Gives some of the services canaries and pre_start, and has their users promote and roll back."""
+    for step in steps:
+        if step.act != "create" or step.args["runs_to_end"] or rng.random() < 0.5:
+            yield step
+            continue
+        gates = {
+            "canary": rng.choice([0, 1, 1, 2]),
+            "canary_wait_seconds": rng.choice([0.0, 0.0, 3.0]),
+            "pre_start_seconds": rng.choice([None, 0.0, 1.0, 5.0]),
+        }
+        yield Step(step.at, step.act, {**step.args, **gates})
+        at, whose = step.at, {"user": step.args["user"], "name": step.args["name"]}
+        while (at := at + rng.expovariate(1 / 8.0)) < seconds:
+            wishes = [{"promote": True}, {"rollback": True}, {}, {"image": f"ok:{rng.randrange(1000)}"}]
+            yield Step(at, "update", {**whose, **rng.choice(wishes)})
 
 
 def _uses_of_registers(rng: random.Random, user: int, seconds: float) -> Iterator[Step]:

@@ -3,7 +3,7 @@
 The engine outlives the daemon, as a real one does, so its tasks are on the world's
 loop and not on a process's. Images say how a task behaves: "ok", "slow", "stubborn",
 "crash", "flaky", "badstart", "reject" and "hang", each with any tag. Tasks of jobs that
-would run for ever complete after a while.
+would run for ever complete after a while, those of pre_start after the seconds in their argument.
 """
 
 from __future__ import annotations
@@ -107,6 +107,8 @@ class Engine(SimulatedRuntime):
 
     def _behaviour_of(self, task: pb.Task) -> Behaviour:
         behaviour = self._behaviour_of_image(task)
+        if task.one_off and behaviour.run_seconds is None:
+            return replace(behaviour, run_seconds=float(task.spec.container_spec.args[0]), exit_code=0)
         if task.HasField("job_iteration") and behaviour.run_seconds is None:
             seconds = random.Random(f"work {task.id}").choice([0.0, 0.3, 3.0])
             return replace(behaviour, run_seconds=seconds, exit_code=0)

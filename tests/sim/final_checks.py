@@ -16,7 +16,7 @@ from swarmlet.store.tables import Tables, kind_of, slot_key
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.users import Promises, Watching
 
-_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 _PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
@@ -209,7 +209,9 @@ def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
     """Every node leads to every task that runs for a published port, and to nothing else."""
     view = world.invariants.truth.view
     published = {service.id for service in view.services if service.endpoint.ports}
-    serving = {t.id for t in view.tasks if t.service_id in published and taskstate.is_running(t)}
+    serving = {
+        t.id for t in view.tasks if t.service_id in published and not t.one_off and taskstate.is_running(t)
+    }
     for host in world.hosts.values():
         if view.nodes.get(host.name) is None:
             continue

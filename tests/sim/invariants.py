@@ -23,6 +23,7 @@ from swarmlet.store.tables import kind_of, slot_key
 from swarmlet.store.verify import addresses_given_twice, overfull_slots, ports_given_twice
 from swarmlet.store.watch import Change
 from tests.sim.hosts import EPOCH, Host, SimManager
+from tests.sim.rollout_invariants import RolloutChecker
 
 COMMIT_SECONDS_MAX = 1.0
 """How far apart what was planned together may be committed."""
@@ -63,6 +64,8 @@ class InvariantChecker:
         self._leaders: dict[int, str] = {}
         self._changes: list[tuple[int, str, str]] = []
         self._apart_at = float("-inf")
+        self._rollouts = RolloutChecker(self.truth, hosts, self.violation)
+        self._is_by_user = False
         self._listening = ExitStack()
         self._listening.enter_context(self.truth.watching(self._hear))
 
@@ -87,8 +90,9 @@ class InvariantChecker:
     def applied(self, name: str, index: int, data: bytes) -> None:
         self.check_managers_apply_the_same(name, index, data)
         if index > self.truth.applied_index:
-            self.truth.apply(index, data)
             transaction = pb.Transaction.FromString(data)
+            self._is_by_user = bool(transaction.operation_id)
+            self.truth.apply(index, data)
             if self.truth.operation_index(transaction.operation_id) == index:
                 self.operations[transaction.operation_id] = index
 
@@ -114,6 +118,7 @@ class InvariantChecker:
         self.check_task_runs_once(host, task_id)
         self._started_at[host, task_id] = self._loop.time()
         self.check_slot_is_not_overrun(host, task_id)
+        self._rollouts.task_started(self._task(host, task_id))
 
     def task_stopping(self, host: str, task_id: str) -> None:
         self.note(f"{host} stops {_name(self._task(host, task_id))}")
@@ -125,6 +130,7 @@ class InvariantChecker:
                 case pb.Task() as old, pb.Task() as new:
                     self.check_states_move_forward(old, new)
                     self.check_task_stays_what_it_is(old, new)
+                    self._rollouts.task_changed(new)
                     if new.networks_attachments and not old.networks_attachments:
                         self.check_no_address_is_given_twice(new)
                     if new.status.state == pb.TASK_STATE_ASSIGNED and old.status.state < new.status.state:
@@ -139,8 +145,10 @@ class InvariantChecker:
                         self._starts_first.add(new.service_id)
                     self.check_no_address_is_given_twice(new)
                     self.check_slot_is_given_once(new)
+                    self._rollouts.task_created(new)
                     self.check_completed_work_is_not_repeated(new)
-                case _, pb.Service():
+                case pb.Service() | None as before, pb.Service() as service:
+                    self._rollouts.service_changed(before, service, is_by_user=self._is_by_user)
                     self.check_no_port_is_given_twice()
             self._note(change)
         except Exception as error:

@@ -106,7 +106,9 @@ class User:
         await self.write("remove_service", pb.RemoveServiceRequest(service_id=service_id))
 
     async def update(self, service_id: str, **changes: Any) -> None:
-        """`image`, `replicas`, `autoscale`, `force`, `rebalance`. May be refused as out of sequence."""
+        """`image`, `replicas`, `autoscale`, `force`, `pre_start_timeout_seconds`; or one of `rebalance`,
+        `promote` and `rollback`. May be refused as out of sequence.
+        """
         got = await self.read("get_service", pb.GetServiceRequest(reference=service_id))
         request = pb.UpdateServiceRequest(service_id=service_id, version=got.service.version.index)
         request.spec.CopyFrom(got.service.spec)
@@ -120,6 +122,10 @@ class User:
             request.spec.task_template.force_update += 1
         if "autoscale" in changes:
             request.spec.mode.replicated.autoscale.CopyFrom(changes["autoscale"])
+        if "pre_start_timeout_seconds" in changes:
+            request.spec.pre_start.timeout_ns = int(changes["pre_start_timeout_seconds"] * SECOND)
+        request.promote = changes.get("promote", False)
+        request.rollback = "previous" if changes.get("rollback") else ""
         request.rebalance = changes.get("rebalance", False)
         await self.write("update_service", request)
 
@@ -219,6 +225,9 @@ def a_spec(
     attempts: int = 0,
     cpus: int = 0,
     runs_to_end: bool = False,
+    canary: int = 0,
+    canary_wait_seconds: float = 0.0,
+    pre_start_seconds: float | None = None,
 ) -> pb.ServiceSpec:
     """`port` is published; 0 lets the cluster choose one. `cpus` are reserved for each task.
 
@@ -244,6 +253,10 @@ def a_spec(
     spec.update_config.failure_action = on_failure
     if port is not None:
         spec.endpoint_spec.ports.add(target_port=80, published_port=port)
+    if canary:
+        spec.canary.tasks, spec.canary.wait_ns = canary, int(canary_wait_seconds * SECOND)
+    if pre_start_seconds is not None:
+        spec.pre_start.steps.add(args=[str(pre_start_seconds)])
     return as_job(spec) if runs_to_end else spec
 
 

@@ -571,6 +571,7 @@ class UpdateServiceRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
+    PROMOTE_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
     version: _builtins.int
@@ -579,6 +580,8 @@ class UpdateServiceRequest(_message.Message):
     revision: _builtins.int
     rebalance: _builtins.bool
     """Keep the spec, and even out the service's tasks over the nodes."""
+    promote: _builtins.bool
+    """Keep the spec, and let its rollout go on beyond the canaries."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     def __init__(
@@ -591,10 +594,11 @@ class UpdateServiceRequest(_message.Message):
         rollback: _builtins.str = ...,
         revision: _builtins.int = ...,
         rebalance: _builtins.bool = ...,
+        promote: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2399,6 +2403,48 @@ class UsageHistoryResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UsageHistoryResponse: _TypeAlias = UsageHistoryResponse  # noqa: Y015
+
+@_typing.final
+class RunTaskRequest(_message.Message):
+    """The first one says what to run; the others are its input."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    ENTRYPOINT_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    """A service, or one of its slots as in ServiceLogsRequest."""
+    node: _builtins.str
+    """A reference, as in GetNodeRequest; empty: the node with the service's data, or any."""
+    @_builtins.property
+    def spec(self) -> _operations_pb2.ExecSpec:
+        """The command takes the place of the service's arguments, not of its entrypoint."""
+
+    @_builtins.property
+    def input(self) -> _operations_pb2.ExecInput: ...
+    @_builtins.property
+    def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Takes the place of the entrypoint; one empty word stands for none."""
+
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+        spec: _operations_pb2.ExecSpec | None = ...,
+        input: _operations_pb2.ExecInput | None = ...,
+        entrypoint: _abc.Iterable[_builtins.str] | None = ...,
+        node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entrypoint", b"entrypoint", "input", b"input", "node", b"node", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunTaskRequest: _TypeAlias = RunTaskRequest  # noqa: Y015
 
 @_typing.final
 class ServiceStatsRequest(_message.Message):

@@ -290,6 +290,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
                 _registered_method=True)
+        self.RunTask = channel.stream_stream(
+                '/swarmlet.v1.Control/RunTask',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+                _registered_method=True)
         self.RecordExec = channel.unary_unary(
                 '/swarmlet.v1.Control/RecordExec',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecRequest.SerializeToString,
@@ -651,6 +656,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunTask(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordExec(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -968,6 +979,11 @@ def add_ControlServicer_to_server(servicer, server):
             'Exec': grpc.stream_stream_rpc_method_handler(
                     servicer.Exec,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.SerializeToString,
+            ),
+            'RunTask': grpc.stream_stream_rpc_method_handler(
+                    servicer.RunTask,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.SerializeToString,
             ),
             'RecordExec': grpc.unary_unary_rpc_method_handler(
@@ -2397,6 +2413,33 @@ class Control:
             target,
             '/swarmlet.v1.Control/Exec',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ExecRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunTask(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.Control/RunTask',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
             options,
             channel_credentials,

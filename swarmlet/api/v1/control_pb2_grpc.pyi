@@ -96,6 +96,7 @@ class ControlStub:
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
     DiagnoseNetworks: _grpc.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]
     Exec: _grpc.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]
+    RunTask: _grpc.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]
     RecordExec: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]
     ServiceStats: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]
     UsageHistory: _grpc.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]
@@ -162,6 +163,7 @@ class ControlAsyncStub(ControlStub):
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
     DiagnoseNetworks: _aio.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]  # type: ignore[assignment]
     Exec: _aio.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
+    RunTask: _aio.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
     RecordExec: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]  # type: ignore[assignment]
     ServiceStats: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]  # type: ignore[assignment]
     UsageHistory: _aio.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]  # type: ignore[assignment]
@@ -529,6 +531,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     def Exec(
         self,
         request_iterator: _MaybeAsyncIterator[_control_pb2.ExecRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecOutput], _abc.AsyncIterator[_operations_pb2.ExecOutput]]: ...
+
+    @_abc_1.abstractmethod
+    def RunTask(
+        self,
+        request_iterator: _MaybeAsyncIterator[_control_pb2.RunTaskRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecOutput], _abc.AsyncIterator[_operations_pb2.ExecOutput]]: ...
 

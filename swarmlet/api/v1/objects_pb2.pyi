@@ -90,6 +90,8 @@ class _UpdateStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UpdateSta
     UPDATE_STATE_ROLLBACK_STARTED: _UpdateState.ValueType  # 4
     UPDATE_STATE_ROLLBACK_PAUSED: _UpdateState.ValueType  # 5
     UPDATE_STATE_ROLLBACK_COMPLETED: _UpdateState.ValueType  # 6
+    UPDATE_STATE_HELD: _UpdateState.ValueType  # 7
+    """The canaries run, and the other tasks wait for a promotion. Docker's clients are told "paused"."""
 
 class UpdateState(_UpdateState, metaclass=_UpdateStateEnumTypeWrapper): ...
 
@@ -100,7 +102,32 @@ UPDATE_STATE_COMPLETED: UpdateState.ValueType  # 3
 UPDATE_STATE_ROLLBACK_STARTED: UpdateState.ValueType  # 4
 UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.ValueType  # 5
 UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.ValueType  # 6
+UPDATE_STATE_HELD: UpdateState.ValueType  # 7
+"""The canaries run, and the other tasks wait for a promotion. Docker's clients are told "paused"."""
 Global___UpdateState: _TypeAlias = UpdateState  # noqa: Y015
+
+class _RolloutStage:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RolloutStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutStage.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROLLOUT_STAGE_RELEASED: _RolloutStage.ValueType  # 0
+    """Nothing holds the rollout back, or it is over."""
+    ROLLOUT_STAGE_PRE_START: _RolloutStage.ValueType  # 1
+    """No task gets the new revision."""
+    ROLLOUT_STAGE_CANARY: _RolloutStage.ValueType  # 2
+    """Only the canaries do."""
+
+class RolloutStage(_RolloutStage, metaclass=_RolloutStageEnumTypeWrapper): ...
+
+ROLLOUT_STAGE_RELEASED: RolloutStage.ValueType  # 0
+"""Nothing holds the rollout back, or it is over."""
+ROLLOUT_STAGE_PRE_START: RolloutStage.ValueType  # 1
+"""No task gets the new revision."""
+ROLLOUT_STAGE_CANARY: RolloutStage.ValueType  # 2
+"""Only the canaries do."""
+Global___RolloutStage: _TypeAlias = RolloutStage  # noqa: Y015
 
 class _TaskState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -146,6 +173,26 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 800
 """Desired only: delete once stopped (a scale-down)."""
 TASK_STATE_ORPHANED: TaskState.ValueType  # 832
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
+
+class _OneOff:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OneOffEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OneOff.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ONE_OFF_NONE: _OneOff.ValueType  # 0
+    ONE_OFF_RUN: _OneOff.ValueType  # 1
+    """Of "service run". It starts when its client is connected, and ends with that connection."""
+    ONE_OFF_PRE_START: _OneOff.ValueType  # 2
+
+class OneOff(_OneOff, metaclass=_OneOffEnumTypeWrapper):
+    """A task that runs a command once and is no replica: it has no ports and names, and nothing replaces it."""
+
+ONE_OFF_NONE: OneOff.ValueType  # 0
+ONE_OFF_RUN: OneOff.ValueType  # 1
+"""Of "service run". It starts when its client is connected, and ends with that connection."""
+ONE_OFF_PRE_START: OneOff.ValueType  # 2
+Global___OneOff: _TypeAlias = OneOff  # noqa: Y015
 
 class _CertificateSource:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1227,8 +1274,11 @@ class UpdateStatus(_message.Message):
     STARTED_AT_FIELD_NUMBER: _builtins.int
     COMPLETED_AT_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
+    output: _builtins.str
+    """The last lines of the pre_start step that has failed."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1240,14 +1290,70 @@ class UpdateStatus(_message.Message):
         started_at: _timestamp_pb2.Timestamp | None = ...,
         completed_at: _timestamp_pb2.Timestamp | None = ...,
         message: _builtins.str = ...,
+        output: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "message", b"message", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "message", b"message", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
+
+@_typing.final
+class RolloutGate(_message.Message):
+    """How far the newest revision of a service with pre_start or a canary may spread."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    STABLE_FIELD_NUMBER: _builtins.int
+    STABLE_DIGEST_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    STEP_TASK_ID_FIELD_NUMBER: _builtins.int
+    HELD_AT_FIELD_NUMBER: _builtins.int
+    digest: _builtins.bytes
+    """Identifies that spec's revision; scaling does not change it."""
+    stage: Global___RolloutStage.ValueType
+    stable_digest: _builtins.bytes
+    step: _builtins.int
+    """The index of the pre_start step that is due, and its task once it has one."""
+    step_task_id: _builtins.str
+    @_builtins.property
+    def spec_version(self) -> Global___Version:
+        """The spec that the orchestrator has seen last. No task is made of a later one."""
+
+    @_builtins.property
+    def stable(self) -> Global___Task:
+        """Until the release: the model for tasks that do not get the new revision, and the digest of its
+        revision if that is known. Absent in a service's first deployment.
+        """
+
+    @_builtins.property
+    def held_at(self) -> _timestamp_pb2.Timestamp:
+        """When the hold began; absent until the canaries have run for the first time."""
+
+    def __init__(
+        self,
+        *,
+        spec_version: Global___Version | None = ...,
+        digest: _builtins.bytes = ...,
+        stage: Global___RolloutStage.ValueType = ...,
+        stable: Global___Task | None = ...,
+        stable_digest: _builtins.bytes = ...,
+        step: _builtins.int = ...,
+        step_task_id: _builtins.str = ...,
+        held_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["held_at", b"held_at", "spec_version", b"spec_version", "stable", b"stable"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "held_at", b"held_at", "spec_version", b"spec_version", "stable", b"stable", "stable_digest", b"stable_digest", "stage", b"stage", "step", b"step", "step_task_id", b"step_task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RolloutGate: _TypeAlias = RolloutGate  # noqa: Y015
 
 @_typing.final
 class ServiceStatus(_message.Message):
@@ -1549,6 +1655,7 @@ class Service(_message.Message):
     FOLLOW_STATUS_FIELD_NUMBER: _builtins.int
     ROLLED_BACK_DIGESTS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
+    GATE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def version(self) -> Global___Version: ...
@@ -1592,6 +1699,8 @@ class Service(_message.Message):
 
     @_builtins.property
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Webhook]: ...
+    @_builtins.property
+    def gate(self) -> Global___RolloutGate: ...
     def __init__(
         self,
         *,
@@ -1611,10 +1720,11 @@ class Service(_message.Message):
         follow_status: Global___FollowStatus | None = ...,
         rolled_back_digests: _abc.Iterable[_builtins.str] | None = ...,
         webhooks: _abc.Iterable[Global___Webhook] | None = ...,
+        gate: Global___RolloutGate | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1724,6 +1834,7 @@ class TaskStatus(_message.Message):
     ENDPOINT_ADDRESSES_FIELD_NUMBER: _builtins.int
     PENDING_REASON_FIELD_NUMBER: _builtins.int
     INTERRUPTED_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
@@ -1731,6 +1842,8 @@ class TaskStatus(_message.Message):
     """With the scheduler's `err`: what kept the task from most nodes, in one word."""
     interrupted: _builtins.bool
     """Of a failed task: its engine or its host ended it, which is not held against the service."""
+    output: _builtins.str
+    """Of a pre_start step that has not succeeded: its last lines."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1753,10 +1866,11 @@ class TaskStatus(_message.Message):
         endpoint_addresses: _abc.Iterable[Global___EndpointAddress] | None = ...,
         pending_reason: _builtins.str = ...,
         interrupted: _builtins.bool = ...,
+        output: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1861,6 +1975,7 @@ class Task(_message.Message):
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
+    ONE_OFF_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -1883,6 +1998,8 @@ class Task(_message.Message):
     """
     left_volumes_on: _builtins.str
     """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
+    one_off: Global___OneOff.ValueType
+    """Its slot then only says whose volumes it has. From feature level 3 on."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -1945,10 +2062,11 @@ class Task(_message.Message):
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
+        one_off: Global___OneOff.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "restarts", b"restarts", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -693,7 +693,10 @@ class ExecCall(_message.Message):
 
     TASK_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
+    start: _builtins.bool
+    """Starts the prepared task of "service run", connected to its program, and stops it at the call's end."""
     @_builtins.property
     def spec(self) -> Global___ExecSpec: ...
     def __init__(
@@ -701,10 +704,11 @@ class ExecCall(_message.Message):
         *,
         task_id: _builtins.str = ...,
         spec: Global___ExecSpec | None = ...,
+        start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "start", b"start", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1831,6 +1831,102 @@ class EndpointSpec(_message.Message):
 Global___EndpointSpec: _TypeAlias = EndpointSpec  # noqa: Y015
 
 @_typing.final
+class Canary(_message.Message):
+    """A rollout is held once so many tasks have the new revision. From feature level 3 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    WAIT_NS_FIELD_NUMBER: _builtins.int
+    tasks: _builtins.int
+    wait_ns: _builtins.int
+    """After this time it goes on by itself; 0: only when a user promotes it."""
+    def __init__(
+        self,
+        *,
+        tasks: _builtins.int = ...,
+        wait_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks", "wait_ns", b"wait_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Canary: _TypeAlias = Canary  # noqa: Y015
+
+@_typing.final
+class PreStartStep(_message.Message):
+    """A one-off task that must succeed before a rollout begins. What it leaves out is the service's."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    ARGS_FIELD_NUMBER: _builtins.int
+    ENV_FIELD_NUMBER: _builtins.int
+    DIR_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PRIVILEGED_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    """With another image, the service's entrypoint and user do not apply."""
+    dir: _builtins.str
+    user: _builtins.str
+    privileged: _builtins.bool
+    @_builtins.property
+    def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ContainerSpec."""
+
+    @_builtins.property
+    def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        image: _builtins.str = ...,
+        command: _abc.Iterable[_builtins.str] | None = ...,
+        args: _abc.Iterable[_builtins.str] | None = ...,
+        env: _abc.Iterable[_builtins.str] | None = ...,
+        dir: _builtins.str = ...,
+        user: _builtins.str = ...,
+        privileged: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "command", b"command", "dir", b"dir", "env", b"env", "image", b"image", "privileged", b"privileged", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreStartStep: _TypeAlias = PreStartStep  # noqa: Y015
+
+@_typing.final
+class PreStart(_message.Message):
+    """From feature level 3 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_NS_FIELD_NUMBER: _builtins.int
+    timeout_ns: _builtins.int
+    """How long each may run; 0 is 10 min."""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___PreStartStep]: ...
+    def __init__(
+        self,
+        *,
+        steps: _abc.Iterable[Global___PreStartStep] | None = ...,
+        timeout_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["steps", b"steps", "timeout_ns", b"timeout_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreStart: _TypeAlias = PreStart  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1863,6 +1959,8 @@ class ServiceSpec(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     ENDPOINT_SPEC_FIELD_NUMBER: _builtins.int
     FOLLOW_IMAGE_NS_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
+    PRE_START_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     follow_image_ns: _builtins.int
     """How often the leader asks the registry whether the image's tag has a new digest; 0: never."""
@@ -1880,6 +1978,10 @@ class ServiceSpec(_message.Message):
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkAttachmentConfig]: ...
     @_builtins.property
     def endpoint_spec(self) -> Global___EndpointSpec: ...
+    @_builtins.property
+    def canary(self) -> Global___Canary: ...
+    @_builtins.property
+    def pre_start(self) -> Global___PreStart: ...
     def __init__(
         self,
         *,
@@ -1892,10 +1994,12 @@ class ServiceSpec(_message.Message):
         networks: _abc.Iterable[Global___NetworkAttachmentConfig] | None = ...,
         endpoint_spec: Global___EndpointSpec | None = ...,
         follow_image_ns: _builtins.int = ...,
+        canary: Global___Canary | None = ...,
+        pre_start: Global___PreStart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint_spec", b"endpoint_spec", "mode", b"mode", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.routes.spec import route_text
@@ -66,6 +67,7 @@ def pretty_service(service: pb.Service) -> str:
         *_restart(spec.task_template.restart_policy),
         *_rollout("UpdateConfig", "Update order:      ", spec.update_config),
         *_rollout("RollbackConfig", "Rollback order:    ", spec.rollback_config),
+        *_gates(spec),
         "ContainerSpec:",
         f" Image:\t\t{container.image}",
         *_container(container),
@@ -162,6 +164,22 @@ def _update_status(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:
     if status.HasField("completed_at"):
         yield f" Completed:\t{ago(status.completed_at, now)}"
     yield f" Message:\t{status.message}"
+    if status.output:
+        yield " Output:"
+        yield from (f"  {line}" for line in status.output.splitlines())
+
+
+def _gates(spec: pb.ServiceSpec) -> Iterator[str]:
+    if spec.canary.tasks:
+        yield "Canary:"
+        yield f" Tasks:\t\t{spec.canary.tasks}"
+        yield f" Wait:\t\t{format_duration(spec.canary.wait_ns) if spec.canary.wait_ns else 'until promoted'}"
+    if spec.pre_start.steps:
+        yield "PreStart:"
+        for step in spec.pre_start.steps:
+            image = [f"(in {step.image})"] if step.image else []
+            yield f" Step:\t\t{' '.join([*step.command, *step.args, *image])}"
+        yield f" Timeout:\t{format_duration(spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS)}"
 
 
 def _placement(placement: pb.Placement) -> Iterator[str]:

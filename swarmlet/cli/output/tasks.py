@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from math import ceil
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.taskstate import is_desired, place_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
@@ -19,6 +20,9 @@ from swarmlet.cli.values import (
     natural_key,
     short_id,
 )
+
+if TYPE_CHECKING:
+    from swarmlet.api.revision import Revision
 
 _HEADERS = {
     "ID": "ID",
@@ -39,12 +43,22 @@ class Names(NamedTuple):
 
     nodes: Mapping[str, str] = {}
     services: Mapping[str, str] = {}
+    canaries: Mapping[str, Revision] = {}
+    """By service, the revision that only canaries have so far."""
 
     @classmethod
     def fetch(cls, client: Client) -> Names:
+        nodes, services = {node.id: node for node in client.find(pb.Node)}, client.find(pb.Service)
         return cls(
-            {n.id: n.spec.name or n.description.hostname or n.id for n in client.find(pb.Node)},
-            {s.id: s.spec.name for s in client.find(pb.Service)},
+            {n.id: n.spec.name or n.description.hostname or n.id for n in nodes.values()},
+            {s.id: s.spec.name for s in services},
+            {s.id: _revision(s, nodes) for s in services if s.gate.stage == pb.ROLLOUT_STAGE_CANARY},
+        )
+
+    def is_canary(self, task: pb.Task) -> bool:
+        revision = self.canaries.get(task.service_id)
+        return (
+            revision is not None and is_desired(task) and not task.one_off and not revision.is_outdated(task)
         )
 
     def node(self, node_id: str) -> str:
@@ -54,7 +68,14 @@ class Names(NamedTuple):
         return self.services.get(service_id, service_id)
 
     def task(self, task: pb.Task) -> str:
-        return f"{self.service(task.service_id)}.{task.slot or task.node_id}"
+        return f"{self.service(task.service_id)}.{place_of(task)}"
+
+
+def _revision(service: pb.Service, nodes: Mapping[str, pb.Node]) -> Revision:
+    # Slow to import, and seldom needed.
+    from swarmlet.api.revision import Revision
+
+    return Revision(service, nodes.get)
 
 
 def write_tasks(
@@ -93,7 +114,7 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[
         "Image": familiar_image(image) if truncate else image,
         "Node": names.node(task.node_id),
         "DesiredState": pretty_word(word_of(pb.TaskState, task.desired_state)),
-        "CurrentState": f"{state} {human_duration(since).lower()} ago",
+        "CurrentState": f"{state} {human_duration(since).lower()} ago{' (canary)' * names.is_canary(task)}",
         "Error": f'"{error}"' if error else "",
         "Ports": ",".join(host_port(port) for port in task.status.port_status.ports),
     }

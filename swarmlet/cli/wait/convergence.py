@@ -9,7 +9,8 @@ has converged when each of its tasks
 
 or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
 failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
-has made no progress for as long as the user's `WaitTimeout` lasts.
+has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also ends where an update is
+held at its canaries.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
-from swarmlet.api.revision import Revision
+from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
@@ -102,6 +103,10 @@ class ConvergenceStatus:
     """Whether there have been such tasks."""
     unpublished: str = ""
     """Which published ports do not answer yet, although all tasks run."""
+    gate: str = ""
+    """What holds the update back: a pre_start step at work, or what the user has to decide."""
+    is_before_start: bool = False
+    """Whether no task may get the new revision yet."""
     troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Reasons, with the names of the tasks that they affect."""
     requeue_after_seconds: float = REQUEUE_SECONDS
@@ -117,7 +122,7 @@ class ConvergenceStatus:
 
     @property
     def all_up(self) -> bool:
-        return self.up == self.total == len(self.slots)
+        return not self.is_before_start and self.up == self.total == len(self.slots)
 
     @property
     def running_seconds(self) -> float:
@@ -176,6 +181,7 @@ class Convergence:
         self._given_up_since: float | None = None
         self._courses: dict[Key, _SlotHistory] = {}
         self._has_rolled = False
+        self._step = ""
         self._has_stopped_tasks = False
         self._cause = ""
         """Why the update was paused or rolled back."""
@@ -193,7 +199,7 @@ class Convergence:
         """Applies an event; ignores those of other services. Raises CliError when the service was removed."""
         is_gone = event.kind == pb.CHANGE_KIND_DELETE
         match event.object.WhichOneof("object"):
-            case "task" if event.object.task.service_id == self.service_id:
+            case "task" if event.object.task.service_id == self.service_id and not event.object.task.one_off:
                 task = event.object.task
                 if is_gone:
                     self._tasks.pop(task.id, None)
@@ -215,15 +221,22 @@ class Convergence:
         assert service is not None
         if self._known_since is None:
             self._known_since = self._progress_at = now_seconds
-        self._check_rollout(service)
+        is_stopped = self._is_stopped_at_gate(service)
+        if not is_stopped:
+            self._check_rollout(service)
+        if is_unseen(service) or (service.gate.stage == pb.ROLLOUT_STAGE_PRE_START and not is_stopped):
+            return self._before_start(service, now_seconds)
         if schedule_of(service.spec.mode) is not None:
             # Commands do not wait for scheduled runs.
             return ConvergenceStatus(service, {}, 0, is_over=service.job_status.HasField("next_run"))
         if service.HasField("job_status") and not service.job_status.HasField("last_execution"):
             # It lost its schedule before the first run, and nothing starts one.
             return ConvergenceStatus(service, {}, 0, is_over=True)
-        status = self._outlook(service, now_seconds)
-        status.is_over = self._is_over(status, now_seconds)
+        # A command that finds the update stopped, such as `scale`, waits for the tasks of both revisions.
+        status = self._outlook(service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled)
+        status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
+        if is_stopped:
+            status.gate = self._gate_of(service)
         if 0 < status.left_seconds < REQUEUE_SECONDS:
             status.requeue_after_seconds = status.left_seconds
         if not status.is_over:
@@ -231,27 +244,52 @@ class Convergence:
             self._check_progress(status, now_seconds)
         return status
 
+    def _is_stopped_at_gate(self, service: pb.Service) -> bool:
+        """Whether the update waits for a user: at its canaries, or after a failure before this command."""
+        status, before = service.update_status, self._change.update_status
+        has_failed_before = status.state == pb.UPDATE_STATE_PAUSED and status == before
+        is_known_failure = has_failed_before and is_held_back(service) and service.gate.HasField("stable")
+        return status.state == pb.UPDATE_STATE_HELD or is_known_failure
+
+    def _gate_of(self, service: pb.Service) -> str:
+        status = service.update_status
+        if status.state == pb.UPDATE_STATE_HELD:
+            return status.message
+        return f"its update is still paused, and its tasks keep their revision ({status.message})"
+
+    def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
+        """The leader limits the time of each step. Raises NotConverged if the user allows less."""
+        step = service.update_status.message if service.gate.step_task_id else ""
+        if step != self._step:
+            self._step, self._progress_at = step, now
+        if self._timeout.is_for_all and now - self._progress_at >= self._timeout.seconds:
+            reasons = {step or "pre_start has not begun": [f"service {self.name}"]}
+            raise GaveUp(self.name, reasons, self._timeout, is_new=not service.HasField("previous_spec"))
+        return ConvergenceStatus(service, {}, 0, gate=step, is_before_start=True)
+
     def _check_rollout(self, service: pb.Service) -> None:
         status = service.update_status
-        self._has_rolled |= status.state in ROLLING
+        self._has_rolled |= status.state in ROLLING and service.gate.stage != pb.ROLLOUT_STAGE_PRE_START
         was_rolled_back = (
             status.state in _ROLLED_BACK and service.spec_version.index > self._change.spec_version.index
         )
         if was_rolled_back or status.state in _PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}. {self._way_out(service)}")
+            raise NotConverged(f"{self._cause}{_ending(status)}{self._way_out(service)}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
                 "and fix the service with `swarmlet service update`"
             )
         if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
-            raise NotConverged(f"{self._cause}. The update was rolled back: service {self.name} is as before")
+            raise NotConverged(
+                f"{self._cause}{_ending(status)}The update was rolled back: service {self.name} is as before"
+            )
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
         """What failed, and why. Managers say it; those of the first release say the task's id instead."""
-        if status.message.startswith((f"{self.name}.", f"{self.name} on ")):
+        if status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: ")):
             return status.message
         failed = next((self._tasks[word] for word in status.message.split() if word in self._tasks), None)
         if failed is None:
@@ -259,14 +297,17 @@ class Convergence:
         return f"{self._name_of(failed)}: {reason_of(failed)}"
 
     def _way_out(self, service: pb.Service) -> str:
+        if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+            left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
+            return f"{left}. Deploy again, or run `swarmlet service update {self.name}`, to try again"
         is_stuck = "cannot be rolled back" in service.update_status.message
         if is_stuck or not service.HasField("previous_spec"):
             return f"The update is paused: see `swarmlet service ps {self.name}`"
         return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
 
-    def _outlook(self, service: pb.Service, now: float) -> ConvergenceStatus:
+    def _outlook(self, service: pb.Service, now: float, *, of_all_revisions: bool) -> ConvergenceStatus:
         mode = service.spec.mode
-        by_key = self._current_tasks(service)
+        by_key = self._current_tasks(service, of_all_revisions=of_all_revisions)
         note, stopping = "", []
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
@@ -297,7 +338,7 @@ class Convergence:
         node = self._nodes().get(task.node_id)
         return node is not None and node.status.state != pb.NODE_STATE_DOWN
 
-    def _current_tasks(self, service: pb.Service) -> dict[Key, list[pb.Task]]:
+    def _current_tasks(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, list[pb.Task]]:
         """The tasks that match the spec, except for unwanted ones that an outdated task has followed."""
         revision = Revision(service, lambda node_id: self._nodes().get(node_id))
 
@@ -311,7 +352,7 @@ class Convergence:
             if task.desired_state == pb.TASK_STATE_REMOVE:
                 continue
             key = _key(task)
-            if is_as_wanted(task):
+            if of_all_revisions or is_as_wanted(task):
                 by_key.setdefault(key, []).append(task)
             elif key in by_key:
                 by_key[key] = [t for t in by_key[key] if is_desired(t)]
@@ -432,6 +473,12 @@ class Convergence:
             return False
         serving = {_key(task) for task in self._tasks.values() if is_running(task)}
         return len(serving | status.slots.keys()) < status.total
+
+
+def _ending(status: pb.UpdateStatus) -> str:
+    """Ends the sentence with the cause, and adds the output of a pre_start step that has failed."""
+    lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
+    return f". Its output ends with:\n{lines}" if lines else ". "
 
 
 def _key(task: pb.Task) -> Key:

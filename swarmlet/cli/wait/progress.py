@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+import click
+
 from swarmlet.api import pb
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
@@ -237,7 +239,7 @@ class ServiceWaiter:
             awaited.outlook = status = awaited.convergence.look(now)
             if not status.is_over:
                 return status.requeue_after_seconds
-            if is_first and not awaited.is_changed:
+            if status.gate or (is_first and not awaited.is_changed):
                 awaited.is_over = True
                 return REQUEUE_SECONDS
             awaited.publication = PortWaiter(self._client, status.service, status.running_seconds)
@@ -252,6 +254,8 @@ class ServiceWaiter:
         """Prints the warnings. Raises one CliError for all services that did not converge, and `others`."""
         for awaited in self.services.values():
             warn(awaited.publication.warnings if awaited.publication else ())
+            if awaited.outlook is not None and awaited.outlook.is_over and awaited.outlook.gate:
+                click.echo(f"Service {awaited.name}: {awaited.outlook.gate}")
         errors = [each.error for each in self.services.values() if each.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]
         failed = [str(error) for error in errors if not isinstance(error, GaveUp)]
@@ -323,7 +327,10 @@ class OneService:
 
     def draw(self, status: ConvergenceStatus) -> None:
         mode = status.service.spec.mode
-        if schedule_of(mode) is not None:
+        if status.is_before_start:
+            if status.gate:
+                self._display.show("prepare", status.gate)
+        elif schedule_of(mode) is not None:
             if status.is_over:
                 self._display.show("next run", _next_run(status.service))
         elif status.has_stopped_tasks and not status.total:
@@ -361,7 +368,7 @@ class OneService:
         if status.unpublished:
             self._display.show("ports", status.unpublished)
         if status.is_over:
-            self._display.show("verify", "Service converged")
+            self._display.show("verify", "Update held" if status.gate else "Service converged")
         elif not status.all_up:
             if self._has_verified:
                 self._display.show("verify", "Detected task failure")
@@ -378,6 +385,9 @@ def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None
     """Draws the line of one of many services; those that are done make room for the others."""
     if status.is_over:
         display.settle(name, _last_word(status))
+    elif status.is_before_start:
+        if status.gate:
+            display.show(name, status.gate)
     elif status.troubles:
         display.show(name, "; ".join(status.troubles))
     elif status.unpublished:
@@ -443,6 +453,8 @@ def _nothing(status: ConvergenceStatus) -> str:
 
 
 def _last_word(status: ConvergenceStatus) -> str:
+    if status.gate:
+        return "update held"
     if schedule_of(status.service.spec.mode) is not None:
         return f"next run {_next_run(status.service)}"
     if not status.total:

@@ -129,7 +129,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
                 )
     for network in found:
         async for task in in_turns(view.tasks.find("network", network.id)):
-            is_running = taskstate.is_running(task)
+            is_running = taskstate.is_running(task) and not task.one_off
             resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)
             for attachment in task.networks_attachments:
                 for address in attachment.addresses:

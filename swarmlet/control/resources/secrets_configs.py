@@ -139,6 +139,7 @@ class Payloads(ControlBase):
             name = find_named(table, reference).spec.name
             versions = table.find("name", name)
             users = [u.spec.name for u in _users(transaction.view, table.kind, {v.id for v in versions})]
+            users += _held_back_users(transaction.view, table.kind, versions) - set(users)
             if users:
                 plural = "s" if len(users) > 1 else ""
                 raise InvalidArgument(
@@ -214,6 +215,12 @@ def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.
 def _users(view: Tables, word: str, object_ids: Iterable[str]) -> list[pb.Service]:
     users = {user.id: user for object_id in object_ids for user in view.services.find(word, object_id)}
     return [users[service_id] for service_id in sorted(users)]
+
+
+def _held_back_users(view: Tables, word: str, versions: Iterable[pb.Secret | pb.Config]) -> set[str]:
+    """The names of services that still start tasks of their previous spec, which uses one of the versions."""
+    users = (user for version in versions for user in view.services.find(f"previous_{word}", version.id))
+    return {user.spec.name for user in users if user.gate.HasField("stable")}
 
 
 def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: str) -> pb.Service:

@@ -13,6 +13,7 @@ from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_f
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
+from swarmlet.api.revision import is_held_back, is_unseen, release
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
@@ -39,7 +40,7 @@ _CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
 _PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 _NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
-_ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+_ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 
 class Services(ControlBase):
@@ -119,6 +120,8 @@ class Services(ControlBase):
             elif request.rollback == ROLLBACK_REVISION:
                 spec = spec_of_revision(view, current, request.revision)
                 changed = current if spec == current.spec else self._rolled_back(view, current, spec)
+            elif request.promote:
+                changed = self._promoted(current)
             elif is_rollback:
                 changed = self._rolled_back(view, current)
             else:
@@ -169,6 +172,18 @@ class Services(ControlBase):
             raise FailedPrecondition("only replicated services can be rebalanced")
         changed = deepcopy(current)
         changed.rebalance_asked.FromDatetime(self.now())
+        return changed
+
+    def _promoted(self, current: pb.Service) -> pb.Service:
+        name = current.spec.name
+        if is_unseen(current) or current.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+            raise FailedPrecondition(
+                f'the update of service {name} has not reached its canaries: see "swarmlet service ps {name}"'
+            )
+        if not is_held_back(current):
+            raise FailedPrecondition(f"service {name} has no update that waits to be promoted")
+        changed = deepcopy(current)
+        release(changed, self.now())
         return changed
 
     def _rolled_back(
@@ -244,14 +259,18 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         current.update_status.state in _ROLLING
         and spec.task_template == current.spec.task_template
         and spec.endpoint_spec == current.spec.endpoint_spec
+        and spec.pre_start.steps == current.spec.pre_start.steps
     )
-    if current.update_status.state in _PAUSED or (is_changed and not goes_on):
+    # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
+    goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)
+    if not goes_on and (is_changed or current.update_status.state in _PAUSED):
         # The rollout of the change writes a new one.
         changed.ClearField("update_status")
     if is_changed:
         state = current.update_status.state
         is_unproven = (
             state == pb.UPDATE_STATE_PAUSED
+            or is_held_back(current)
             or (goes_on and state == pb.UPDATE_STATE_UPDATING)
             # A stack's configs are updated just before its services: a rollback undoes both.
             or (state in _NOT_DONE and _differ_in_data_alone(current.previous_spec, current.spec))
@@ -265,6 +284,12 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         changed.spec.CopyFrom(spec)
         changed.spec_version.index = current.spec_version.index + 1
     return changed
+
+
+def _differ_in_mode_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    scaled = deepcopy(one)
+    scaled.mode.CopyFrom(other.mode)
+    return one.mode != other.mode and scaled == other
 
 
 def _differ_in_data_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
@@ -312,6 +337,10 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
         require_claims(view)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
+    if spec.HasField("canary"):
+        require_feature("a canary", DEPLOYMENTS_LEVEL, view.feature_level)
+    if spec.HasField("pre_start"):
+        require_feature("pre_start", DEPLOYMENTS_LEVEL, view.feature_level)
 
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:

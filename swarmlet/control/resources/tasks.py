@@ -43,7 +43,7 @@ class Tasks(ControlBase):
         services = {find_named(view.services, reference).id: None for reference in desired.get("service", ())}
         nodes = {find_node(view, reference, own_id=own_id).id: None for reference in desired.get("node", ())}
         if services:
-            found = [t for service_id in services for t in view.tasks.find("service", service_id)]
+            found = [t for service_id in services for t in view.tasks_of(service_id)]
             return [t for t in found if not nodes or t.node_id in nodes]
         if nodes:
             return [t for node_id in nodes for t in view.tasks.find("node", node_id)]
@@ -52,6 +52,6 @@ class Tasks(ControlBase):
 
 def _is_up_to_date(view: Tables, task: pb.Task) -> bool:
     service = view.services.get(task.service_id)
-    if service is None:
+    if service is None or task.one_off:
         return False
     return task.spec_version == service.spec_version or task.spec == service.spec.task_template

@@ -20,7 +20,7 @@ from swarmlet.util.quantities import format_size
 
 SPARE_BYTES = 16 << 20
 """What the target's disk must have left after the move."""
-_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 
 async def move_volume(
@@ -112,6 +112,8 @@ def _objection(
         )
         is_in_the_way = writes and task.node_id == source.id
         return "writes to it and would not move with it; stop that service first" if is_in_the_way else ""
+    if task.one_off:
+        return "has a one-off task that uses it now; wait until that is done" if is_desired(task) else ""
     is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
     # An update that has only just been stored has no status yet.
     if service.update_status.state in _UPDATING or (

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.privileges import PRIVILEGES, refusal, requested_privileges
+from swarmlet.api.privileges import PRIVILEGES, refusal, spec_refusal
 from swarmlet.store.tables import Tables
 
 
 def check_allowed(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for a service that requests privileges which the cluster does not allow."""
-    check_privileges(view, requested_privileges(spec.task_template.container_spec.privileges))
+    if reason := spec_refusal(view.cluster(), spec):
+        raise FailedPrecondition(reason)
 
 
 def check_privileges(view: Tables, requested: list[str]) -> None:

@@ -32,6 +32,8 @@ AUTOSCALE_INTERVAL_SECONDS_MAX = 15
 AUTOSCALE_WINDOW_SECONDS_MAX = 3_600
 REPLICAS_MAX = 100_000
 """Every manager keeps every task in memory; a larger number is probably a typing error."""
+PRE_START_STEPS_MAX = 32
+GATE_DAYS_MAX = 365
 _COUNT_MAX = 2**63 - 1
 TEMPLATES_CHECKED_MAX = 4096
 """In characters. The leader has no time to check longer ones: their errors are reported by each task."""
@@ -61,6 +63,9 @@ def fill_defaults(spec: pb.ServiceSpec) -> None:
     if spec.networks and not spec.task_template.networks:
         spec.task_template.networks.extend(spec.networks)
     spec.ClearField("networks")
+    for gate in ("canary", "pre_start"):
+        if not getattr(spec, gate).ByteSize():
+            spec.ClearField(gate)
 
 
 def validate_service_spec(spec: pb.ServiceSpec) -> None:
@@ -74,6 +79,7 @@ def validate_service_spec(spec: pb.ServiceSpec) -> None:
         raise InvalidArgument("Jobs may not have an update config")
     _validate_update(spec.update_config, "update")
     _validate_update(spec.rollback_config, "rollback")
+    _validate_gates(spec)
     _validate_endpoint(spec.endpoint_spec)
 
 
@@ -268,6 +274,31 @@ def _validate_update(config: pb.UpdateConfig, word: str) -> None:
     # Written so that NaN is refused.
     if not 0 <= config.max_failure_ratio <= 1:
         raise InvalidArgument(f"TaskSpec: {word}-maxfailureratio cannot be less than 0 or bigger than 1")
+
+
+def _validate_gates(spec: pb.ServiceSpec) -> None:
+    canary, steps = spec.canary, spec.pre_start.steps
+    if is_job(spec.mode) and (canary.tasks or steps):
+        raise InvalidArgument("jobs have no rollouts, and so neither a canary nor pre_start")
+    for word, duration_ns in (
+        ("update-canary-wait", canary.wait_ns),
+        ("pre-start-timeout", spec.pre_start.timeout_ns),
+    ):
+        if not 0 <= duration_ns <= GATE_DAYS_MAX * 86_400 * 10**9:
+            raise InvalidArgument(f"{word} must be between 0 and {GATE_DAYS_MAX} days")
+    if canary.wait_ns and not canary.tasks:
+        raise InvalidArgument("update-canary-wait needs update-canary: the number of tasks to hold after")
+    if canary.tasks > REPLICAS_MAX:
+        raise InvalidArgument(f"update-canary must be at most {REPLICAS_MAX}")
+    if spec.pre_start.timeout_ns and not steps:
+        raise InvalidArgument("pre-start-timeout needs a pre_start step")
+    if len(steps) > PRE_START_STEPS_MAX:
+        raise InvalidArgument(f"pre_start may have at most {PRE_START_STEPS_MAX} steps")
+    for number, step in enumerate(steps, start=1):
+        if not (step.image or step.command or step.args):
+            raise InvalidArgument(f"pre_start step {number} needs a command or an image")
+        if step.image and not is_image_reference(step.image):
+            raise InvalidArgument(f'pre_start step {number}: "{step.image}" is not a valid repository/tag')
 
 
 def _validate_endpoint(endpoint: pb.EndpointSpec) -> None:

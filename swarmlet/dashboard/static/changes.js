@@ -107,10 +107,13 @@ const simple = (verb, noun, row, title, text, more = {}) =>
 export const restart = (service) =>
   simple("restart", "service", service, `Restart ${service.name}`, "Its tasks are replaced one after the other, as in an update.");
 
+export const promote = (service) =>
+  simple("promote", "service", service, `Promote ${service.name}`, "The update goes on: all tasks get the revision that the canaries have.");
+
 export const rebalance = (service) =>
   simple("rebalance", "service", service, `Rebalance ${service.name}`, "Tasks move from nodes that have more of them to nodes that have fewer, one after the other.");
 
-const DURATION = /(Delay|Monitor|Window|Interval|Timeout|Period)$/;
+const DURATION = /(Delay|Monitor|Window|Interval|Timeout|Period|Wait)$/;
 
 /** A line for each value in Docker's JSON, and for each item of a list whose order does not matter. */
 function settings(value, path = []) {

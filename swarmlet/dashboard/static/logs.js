@@ -18,7 +18,7 @@ const NEAR_END = 40;
 export function taskName(task) {
   if (!task) return "";
   const node = all("node").get(task.node)?.name ?? "";
-  return `${task.name}.${task.slot ?? node}`;
+  return `${task.name}.${task.oneOff ?? task.slot ?? node}`;
 }
 
 function labelOf(id) {

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
-import { Command, Do, FIRST_SERVICE, mayShell, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
+import { Command, Do, FIRST_SERVICE, mayShell, promote, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
 const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
@@ -29,7 +29,7 @@ export function ServiceState({ row }) {
 export function UpdateState({ row }) {
   const { state, completed } = row.update;
   if (!state || state === "completed") return html`<span class="quiet"><${Ago} at=${completed || row.updated} /></span>`;
-  return html`<span>${state.replaceAll("_", " ")}</span>`;
+  return html`<span>${state === "held" ? "held at its canaries" : state.replaceAll("_", " ")}</span>`;
 }
 
 /** The message of an update says either its state in other words, or why it is being rolled back. */
@@ -37,6 +37,12 @@ function UpdateMessage({ state, message }) {
   const text = { updating: "in progress", rollback_started: "being rolled back", rollback_completed: "rolled back" }[state];
   const isReason = !/^(update|rollback) (in progress|completed)$/.test(message);
   return html`${text ?? state.replaceAll("_", " ")} <span class="quiet">${isReason && message}</span>`;
+}
+
+/** An update that waits for somebody to judge its canaries. */
+function Hold({ row }) {
+  return html`<section class="problem of-service" aria-label="Canary"><div><h2><${State} is="wait">The update waits to be promoted<//></h2>
+    <p class="reason">${row.update.message}</p></div></section>`;
 }
 
 const ports = (row) =>
@@ -96,15 +102,15 @@ export function TaskTable({ of, rows, by }) {
   // Of a slot the task that is wanted comes first: in a paused update that is not the newest.
   const isGone = (task) => Number(GONE.has(task.desired));
   for (const task of [...rows].sort((a, b) => isGone(a) - isGone(b) || b.created - a.created)) {
-    const key = `${task.service}.${task.slot || task.node}.${task.iteration ?? ""}`;
+    const key = `${task.service}.${task.oneOff === "run" ? task.id : task.oneOff || task.slot || task.node}.${task.iteration ?? ""}`;
     if (!slots.has(key)) slots.set(key, []);
     slots.get(key).push(task);
   }
-  const name = (task) => `${task.name}.${task.slot || nameOf("node", task.node)}`;
+  const name = (task) => `${task.name}.${task.oneOff || task.slot || nameOf("node", task.node)}`;
   const sorted = [...slots].map(([id, [task, ...before]]) => ({ id, task, before, name: name(task) })).sort(byName);
   // A node's own tasks do not show that their slot has moved on to another node.
   const hasMoved = (task) =>
-    by === "node" && task.slot && [...tasksOf("service", task.service).rows.values()].some((each) => each.slot === task.slot && each.state === "running" && !isGone(each));
+    by === "node" && task.slot && !task.oneOff && [...tasksOf("service", task.service).rows.values()].some((each) => each.slot === task.slot && each.state === "running" && !isGone(each));
   // What has ended well and is followed by nothing is history, such as all that a drained node had.
   const hasEnded = ({ task }) => isGone(task) && task.state !== "running" && (!task.error || hasMoved(task));
   const ended = sorted.filter(hasEnded);
@@ -122,7 +128,7 @@ export function TaskTable({ of, rows, by }) {
   return html`<${Table} label="Tasks" rows=${found} empty="No task runs here."
     columns=${[
       // On its own page a service's name says nothing new.
-      ["Task", (row) => (by === "node" ? row.name : row.task.slot || row.name)],
+      ["Task", (row) => (by === "node" ? row.name : row.task.oneOff || row.task.slot || row.name)],
       ["State", ({ task }) => html`<${TaskState} task=${task} /> <small class="inline"><${Ago} at=${task.since} bare /></small>`],
       by === "node"
         ? ["Image", ({ task }) => html`<${Image} name=${task.image} />`, "wide"]
@@ -182,6 +188,7 @@ export function Service({ name }) {
   const files = (kind) => row[`${kind}s`].map((id) => nameOf(kind, id)).join(", ");
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
+        ${row.update.stage === "canary" && html`<${Do} act=${() => promote(row)} kind=${row.update.state === "held" ? "primary" : ""}>Promote<//>`}
         ${row.undo && !row.isRouter && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
         ${row.replicas != null && html`<${Do} act=${() => scale(row)}>Scale<//>`}
         ${!row.isRouter && html`<${Do} act=${() => update(row)}>Update<//>`}
@@ -190,6 +197,8 @@ export function Service({ name }) {
         ${!row.isRouter && html`<${Do} act=${() => removeService(row)}>Remove<//>`}`} />
     ${found && html`<section class="problem ${found.severity} of-service" aria-label="Problem"><div><h2><${State} is=${LEVEL[found.severity]}>${found.title}<//></h2>
       ${found.reason && html`<p class="reason">${found.reason}</p>`}</div></section>`}
+    ${row.update.state === "held" && html`<${Hold} row=${row} />`}
+    ${row.update.output && html`<section><h2>Output of pre_start</h2><pre tabindex="0">${row.update.output}</pre></section>`}
     <${Facts} of=${[
       ["Mode", row.mode === "replicated" ? "" : row.mode],
       ["Stack", row.stack && html`<a href=${href("stacks", row.stack)}>${row.stack}</a>`],
@@ -203,7 +212,7 @@ export function Service({ name }) {
       ["Schedule", row.schedule],
       ["Next run", row.nextRun > 0 && clock(row.nextRun)],
       ["Autoscaler", row.autoscale],
-      ["Update", !found && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
+      ["Update", !found && row.update.state !== "held" && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
     ${(row.isRouter || row.routes.length > 0) && html`<${ServiceRoutes} service=${row} />`}
     <${Plots} kind="service" row=${row} />

@@ -264,7 +264,7 @@ def _new_tasks(view: Tables, service_id: str) -> list[pb.Task]:
     """Tasks that wait for their service; found by the smaller of two indexes."""
     of_service = view.tasks.count("service", service_id)
     if of_service <= view.tasks.count("state", pb.TASK_STATE_NEW):
-        return [t for t in view.tasks.find("service", service_id) if t.status.state == pb.TASK_STATE_NEW]
+        return [t for t in view.tasks_of(service_id) if t.status.state == pb.TASK_STATE_NEW]
     return [t for t in view.tasks.find("state", pb.TASK_STATE_NEW) if t.service_id == service_id]
 
 

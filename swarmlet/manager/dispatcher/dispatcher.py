@@ -198,6 +198,7 @@ class Dispatcher:
         """With standalone containers, and with services that were removed while tasks of theirs still run."""
         view = self.store.view
         known = {*(service.id for service in view.services), *view.tasks.index_keys("service")}
+        known.update(view.tasks.index_keys("one_off"))
         for network_id in view.nodes.index_keys("guest_network"):
             known.update(*map(standalone_containers.entry_ids, view.nodes.find("guest_network", network_id)))
         return known

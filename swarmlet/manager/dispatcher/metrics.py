@@ -26,7 +26,7 @@ class TaskMetrics:
         old, new = change.old, change.new
         if isinstance(old, pb.Service) and new is None:
             del self.failures[old.id]
-        if not isinstance(old, pb.Task) or not isinstance(new, pb.Task):
+        if not isinstance(old, pb.Task) or not isinstance(new, pb.Task) or new.one_off:
             return
         before, after = old.status.state, new.status.state
         if before < pb.TASK_STATE_ASSIGNED == after:

@@ -82,6 +82,7 @@ def believable_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[p
             continue
         status.message = status.message[:TEXT_LENGTH_MAX]
         status.err = status.err[:TEXT_LENGTH_MAX]
+        status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())
         known.append(update)
     return known

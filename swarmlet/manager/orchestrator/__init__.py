@@ -1,7 +1,8 @@
 """From services to tasks: how many, which revision, what replaces what, and what is deleted.
 
 `services` and `jobs` have the controllers of services; `reaper` deletes old tasks. `slot`
-decides about one slot, `rollout` about the order among slots, `restart` whether a task that ended is followed
-by another, `cron` when a job runs. Nothing here talks to a node: this package creates tasks and sets
-their desired states, and the scheduler and the agents do the rest.
+decides about one slot, `rollout` about the order among slots, `gate` and `pre_start` how far a
+new revision may spread, `restart` whether a task that ended is followed by another, `cron` when a job runs.
+Nothing here talks to a node: this package creates tasks and sets their desired states, and the scheduler
+and the agents do the rest.
 """

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.api.revision import Revision
+from swarmlet.api.revision import Revision, is_held_back
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, is_over, mode_of, node_fit_of, time_of
@@ -20,7 +20,7 @@ SETTLE = timedelta(seconds=2)
 Whatever cannot run (a wrong argument, a variable that is missing) ends within its first second or two.
 """
 
-UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
@@ -35,6 +35,9 @@ class PlanContext:
         self.is_global = mode_of(service) in ("global", "global_job")
         self.is_updating = service.update_status.state in UPDATING
         self.is_paused = service.update_status.state in PAUSED
+        self.is_held_back = is_held_back(service)
+        self.is_rolling = self.is_updating and not self.is_held_back
+        """Whether the update will replace every outdated task."""
         self.update_config = _update_config(service)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
@@ -73,6 +76,10 @@ class PlanContext:
         """For how long after its start a task's failure counts as a failure of the update."""
         config = self.update_config
         return restart.nanoseconds(config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS)
+
+    @property
+    def canary_wait(self) -> timedelta:
+        return restart.nanoseconds(self.service.spec.canary.wait_ns)
 
     def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
         """Tasks of removed services that are still stopping and have one of the volumes."""

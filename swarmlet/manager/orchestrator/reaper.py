@@ -63,7 +63,7 @@ class Reaper:
             case ("service", ""):
                 return Plan(gradual=_plan_slots(view, view.tasks.index_keys("slot"), now))
             case ("service", str(service_id)):
-                slots = dict.fromkeys(map(slot_key, view.tasks.find("service", service_id)))
+                slots = dict.fromkeys(map(slot_key, view.tasks_of(service_id)))
                 return Plan(gradual=_plan_slots(view, slots, now))
             case ("node", str(node_id)):
                 return self._plan_node(view, node_id, now)

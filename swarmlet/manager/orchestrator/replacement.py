@@ -36,7 +36,7 @@ def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
     new, *others = slot.current or slot.outdated
     replaced = slot.outdated if slot.current else []
     serving = [t for t in replaced if s.is_up(t)]
-    if slot.current or not s.is_updating:
+    if slot.current or not s.is_rolling:
         # Else the update is about to give the slot its new task: one is enough to serve until then.
         serving += (t for t in (*others, *replaced) if s.serves_while_leaving(t))
     old = next(iter(serving), None)

@@ -6,7 +6,7 @@ calls: which tasks are being replaced, since when, and which failed is read from
 and from the service's update status, so that a new leader continues where the old one
 stopped. Behaviour and messages are SwarmKit's (manager/orchestrator/update), except for
 slots in which nothing serves: those are replaced at once, before all others, and the
-others wait for them.
+others wait for them. While the gate is at its canaries (`gate`), only their slots take part.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
 from swarmlet.api.privileges import spec_refusal
+from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
@@ -82,28 +85,83 @@ def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: Plan) -> Iter
 
     Looks at one slot in each step.
     """
-    if s.is_paused:
+    if s.is_paused or s.service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         return
     if not s.is_updating:
         # Nearly always, comparing revisions is enough to see that there is nothing to do.
         suspects = (slot for slot in slots if slot.outdated or not slot.current)
         if any(_judge(s, slot).progress in (Progress.OUTDATED, Progress.IDLE) for slot in suspects):
-            plan.edits.append(_set_status(s, pb.UPDATE_STATE_UPDATING, "update in progress"))
+            plan.edits.append(_set_status(s, pb.UPDATE_STATE_UPDATING, IN_PROGRESS))
         return
     judged: list[_Slot] = []
     for slot in slots:
         judged.append(_judge(s, slot))
         yield
-    if _stop_on_failure(s, judged, plan):
+    if s.is_held_back:
+        _plan_canaries(s, judged, plan)
+    elif _stop_on_failure(s, judged, plan):
         return
-    if any(slot.progress is not Progress.DONE or slot.replaced for slot in judged):
+    elif any(map(_is_under_way, judged)):
         _go_on(s, judged, plan)
     elif not judged or not all(slot.has_no_capacity for slot in judged):
         # Otherwise no slot has room for its task, so nothing that runs is updated yet.
         _finish(s, judged, plan)
 
 
+# ---- canaries
+
+
+def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+    """Keeps as many slots on the new revision as there are to be canaries, and holds once these run."""
+    canaries = [slot for slot in judged if slot.progress in (Progress.CHANGING, Progress.DONE)]
+    others = [slot for slot in judged if slot.progress in (Progress.OUTDATED, Progress.IDLE)]
+    wanted = s.service.spec.canary.tasks
+    if len(canaries) < wanted:
+        canaries += _candidates(s, others)[: wanted - len(canaries)]
+    is_held = s.service.update_status.state == pb.UPDATE_STATE_HELD
+    if _stop_on_failure(s, canaries, plan):
+        return
+    if len(canaries) == len(judged) and not s.service.gate.HasField("held_at"):
+        # Nothing is left to hold back. Scaling down does not end a hold, however.
+        plan.edits.append(gate.promote(s))
+    elif any(map(_is_under_way, canaries)):
+        _go_on(s, canaries, plan)
+        if is_held:
+            plan.edits.append(gate.interrupt_hold(s))
+    elif is_held or _have_lasted(s, canaries, plan):
+        _hold(s, len(canaries), len(judged), plan)
+
+
+def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:
+    """First the canaries of a rollout that this one has superseded, then the slots that serve."""
+    if s.is_global:
+        constraints = s.service.spec.task_template.placement.constraints
+        nodes = ((slot, s.view.nodes.get(slot.old.node_id)) for slot in outdated)
+        outdated = [slot for slot, node in nodes if node is not None and node_matches(constraints, node)]
+    stable = s.service.gate.stable.spec.container_spec
+    return sorted(
+        outdated, key=lambda slot: (slot.old.spec.container_spec == stable, slot.progress is Progress.IDLE)
+    )
+
+
+def _hold(s: PlanContext, canaries: int, slots: int, plan: Plan) -> None:
+    status, since = s.service.update_status, time_of(s.service.gate.held_at)
+    # After a clock was set back the wait begins again: it must not end early.
+    if status.state != pb.UPDATE_STATE_HELD or since > s.now + CLOCK_SLACK:
+        plan.edits.append(gate.hold(s, canaries, slots, s.now))
+    elif s.canary_wait and s.now >= since + s.canary_wait:
+        plan.edits.append(gate.promote(s))
+    elif status.message != gate.hold_message(s, canaries, slots, since):
+        plan.edits.append(gate.hold(s, canaries, slots, since))
+    elif s.canary_wait:
+        plan.requeue_at(since + s.canary_wait)
+
+
 # ---- judging
+
+
+def _is_under_way(slot: _Slot) -> bool:
+    return slot.progress is not Progress.DONE or slot.replaced is not None
 
 
 def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
@@ -143,7 +201,8 @@ def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
 
 
 def _is_of_update(s: PlanContext, task: pb.Task) -> bool:
-    return task.spec_version == s.service.spec_version
+    """For tasks that are up to date. Canaries stay of their update however often the service is scaled."""
+    return s.is_held_back or task.spec_version == s.service.spec_version
 
 
 def _was_tried(s: PlanContext, ended: pb.Task) -> bool:
@@ -164,7 +223,8 @@ def _has_failed(s: PlanContext, task: pb.Task) -> bool:
     if ended_at(task) < time_of(s.service.update_status.started_at):
         # The user who resumed a paused update knew what had failed before.
         return False
-    if not task.HasField("running_since"):
+    if s.is_held_back or not task.HasField("running_since"):
+        # Canaries are monitored for as long as the update is held.
         return True
     return ended_at(task) - time_of(task.running_since) <= s.monitor
 
@@ -218,20 +278,31 @@ def _go_on(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
 def _replace(s: PlanContext, slot: _Slot) -> Edit:
     """Gives the slot its new task. The one that serves there goes on until the new one has taken over."""
     if not s.is_up(slot.old):
-        return replace(s, slot.old, stop_old=not may_be_joined(s, slot.old, slot.slot))
-    return replace(s, slot.old, stop_old=False, waits_for="" if s.starts_first else slot.old.id)
+        return replace(
+            s, slot.old, is_canary=s.is_held_back, stop_old=not may_be_joined(s, slot.old, slot.slot)
+        )
+    waits_for = "" if s.starts_first else slot.old.id
+    return replace(s, slot.old, is_canary=s.is_held_back, stop_old=False, waits_for=waits_for)
 
 
-def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+def _have_lasted(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
+    """Whether the monitor time of all new tasks is over."""
     if again := [slot.old for slot in judged if slot.is_tried_again]:
         for task in filter(_waits_for_node, again):
             plan.requeue_at(_no_node_until(s, task))
-        return
+        return False
     done_at = max((slot.reached_at for slot in judged if slot.is_replaced and slot.reached_at), default=None)
     monitor = s.monitor
     if done_at is not None and not is_over(done_at + monitor, monitor, s.now):
         plan.requeue_at(done_at + monitor)
-    elif s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
+        return False
+    return True
+
+
+def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+    if not _have_lasted(s, judged, plan):
+        return
+    if s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_ROLLBACK_COMPLETED, "rollback completed"))
     else:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_COMPLETED, "update completed"))
@@ -250,7 +321,7 @@ def _stop_on_failure(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
     if s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_ROLLBACK_PAUSED, reason))
     elif config.failure_action == pb.FAILURE_ACTION_ROLLBACK and s.service.HasField("previous_spec"):
-        plan.edits.append(_roll_back(s, reason))
+        plan.edits.append(roll_back(s, reason))
     else:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_PAUSED, reason))
     return True
@@ -287,7 +358,7 @@ def _set_status(tx: Transaction, s: PlanContext, state: pb.UpdateState.ValueType
 
 
 @edit
-def _roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
+def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None or not service.HasField("previous_spec"):
         return

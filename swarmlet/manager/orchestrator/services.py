@@ -14,9 +14,12 @@ from itertools import count, islice
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.revision import is_held_back, is_unseen
 from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot
@@ -72,8 +75,21 @@ class ServiceController:
             case str(service_id):
                 service = view.services.get(service_id)
                 if service is not None and mode_of(service) in self.modes:
-                    plan.gradual = self.plan_service(PlanContext(view, service, now), plan)
+                    self._plan_whole(PlanContext(view, service, now), plan)
         return plan
+
+    def _plan_whole(self, s: PlanContext, plan: Plan) -> None:
+        if gate.is_due(s.service):
+            plan.edits.append(gate.review(s.service.id, s.now))
+            return
+        plan_pre_start(s, plan)
+        # In a first deployment, no task is made before the steps have succeeded.
+        if not s.is_held_back or s.service.gate.HasField("stable"):
+            plan.gradual = self.plan_service(s, plan)
+
+
+def _is_at_gate(service: pb.Service) -> bool:
+    return is_unseen(service) or is_held_back(service)
 
 
 def _what_slots_go_by(task: pb.Task) -> object:
@@ -119,7 +135,11 @@ def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Pl
             continue
         context = situations.setdefault(service_id, PlanContext(view, service, now))
         slot = sort_slot(context, view.tasks.find("slot", key))
-        if context.is_updating or slot.outdated:
+        if slot.newest.one_off:
+            # An earlier step on this node may be what the next one waits for.
+            whole.update([service_id] if _is_at_gate(service) else [])
+            continue
+        if context.is_updating or slot.outdated or _is_at_gate(service):
             # The update may have to replace what the node has lost, and may be waiting for its delay.
             # Tasks from before an update may be outdated because of a label that is only required since.
             whole.add(service_id)
@@ -194,7 +214,7 @@ def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) 
         if mode_of(service) == "global":
             s = PlanContext(view, service, now)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
-            if any(is_desired_up(task) and s.revision.is_outdated(task) for task in tasks):
+            if _is_at_gate(service) or any(is_desired_up(t) and s.revision.is_outdated(t) for t in tasks):
                 # After a pause, the node takes part in updates again: all of the service is planned.
                 plan.others.append(service.id)
             elif slot := _slot_of_node(s, node_id, tasks, plan):
@@ -220,7 +240,7 @@ def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan
         # No task will ever follow there, and so none would push these out of the history.
         remove_all(s, tasks, plan)
         return None
-    if not _may_run_on(s, node):
+    if not _may_run_on(s, node, tasks):
         plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
         return None
     if availability_for(node, s.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
@@ -234,13 +254,15 @@ def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan
     return slot
 
 
-def _may_run_on(s: PlanContext, node: pb.Node) -> bool:
-    endpoint = s.service.spec.endpoint_spec
+def _may_run_on(s: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
+    endpoint, spec = s.service.spec.endpoint_spec, s.service.spec.task_template
+    if s.is_held_back and not any(is_desired_up(t) and not s.revision.is_outdated(t) for t in tasks):
+        spec = s.service.gate.stable.spec
     return (
         node.status.state != pb.NODE_STATE_DOWN
         and not is_drained(node, endpoint)
         and not (endpoint.is_router and why_no_routes(node))
-        and node_matches(s.service.spec.task_template.placement.constraints, node)
+        and node_matches(spec.placement.constraints, node)
     )
 
 

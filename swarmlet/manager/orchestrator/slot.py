@@ -9,11 +9,13 @@ of an update (`rollout`).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import deepcopy
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
+from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import exclusive_resources, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
@@ -118,7 +120,7 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
         plan.edits.append(stop(ended.id, s.now))
         return
     is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
-    if is_outdated and s.is_updating:
+    if is_outdated and s.is_rolling:
         # The rollout replaces it by the new revision at once; nothing is gained by a delay.
         return
     lost_its_node = fit is not NodeFit.FITS or ended.status.state == pb.TASK_STATE_ORPHANED
@@ -161,19 +163,24 @@ def replace(
     start_after: datetime | None = None,
     restarts: int = 0,
     keep_revision: bool = False,
+    is_canary: bool = False,
     stop_old: bool = True,
     waits_for: str = "",
 ) -> None:
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
 
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
-    the moment. `waits_for` is the id of the task that has to stop before it starts: see
-    `Task.takes_place_of`.
+    the moment; so it has while a gate holds that one back, unless it `is_canary`. `waits_for` is the id of
+    the task that has to stop before it starts: see `Task.takes_place_of`.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
-    if service is None or current is None:
+    if service is None or current is None or is_unseen(service):
         return
+    if is_held_back(service):
+        if is_canary and service.gate != s.service.gate:
+            return
+        keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
     if is_desired_up(old):
         if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
@@ -217,11 +224,24 @@ def fill(
     `run` is the iteration of a job that it belongs to.
     """
     service = tx.get(pb.Service, s.service.id)
-    if service is None or not slot_is_free(tx, service.id, number, node_id):
+    if service is None or is_unseen(service) or not slot_is_free(tx, service.id, number, node_id):
+        return
+    if is_held_back(service) and not service.gate.HasField("stable"):
         return
     if run is not None and run not in runs_of(service.job_status):
         return
-    data = data_of(pb.Task(spec=s.service.spec.task_template))
+    like = _stable_for(service, tasks) if is_held_back(service) else None
+    data = data_of(pb.Task(spec=s.service.spec.task_template) if like is None else like)
     has_to_wait = any(map(is_occupying, tasks)) or bool(s.leftovers(data))
-    task = new_task(tx, service, slot=number, node_id=node_id, has_to_wait=has_to_wait, run=run, now=s.now)
+    task = new_task(
+        tx, service, slot=number, node_id=node_id, has_to_wait=has_to_wait, like=like, run=run, now=s.now
+    )
     tx.create(task)
+
+
+def _stable_for(service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
+    """The stable revision, numbered so that its task counts as the slot's newest: see `age_order`."""
+    stable = deepcopy(service.gate.stable)
+    newest = max(task.spec_version.index for task in (stable, *earlier))
+    stable.spec_version.index = min(newest, service.spec_version.index - 1)
+    return stable

@@ -21,7 +21,7 @@ from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
 from swarmlet.store.store import Transaction
-from swarmlet.store.tables import slot_key
+from swarmlet.store.tables import Tables, slot_key
 
 CLOCK_SLACK = timedelta(minutes=1)
 """How far the clocks of two leaders, or of one before and after a correction, may be apart to be believed."""
@@ -164,23 +164,27 @@ def new_task(
     task.status.state = pb.TASK_STATE_NEW
     task.status.message = "created"
     task.status.timestamp.FromDatetime(now)
-    if like is not None:
-        task.spec.CopyFrom(like.spec)
-        task.spec_version.CopyFrom(like.spec_version)
-        task.endpoint.spec.CopyFrom(like.endpoint.spec)
-    else:
-        task.spec.CopyFrom(service.spec.task_template)
-        cluster = tx.view.cluster()
-        default = cluster.spec.task_defaults.log_driver if cluster is not None else pb.Driver()
-        if default.name and not (task.spec.log_driver.name or task.spec.log_driver.options):
-            task.spec.log_driver.CopyFrom(default)
-        task.spec_version.CopyFrom(service.spec_version)
-        task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
+    if like is None:
+        like = task_model(tx.view, service.spec, service.spec_version.index)
+    task.spec.CopyFrom(like.spec)
+    task.spec_version.CopyFrom(like.spec_version)
+    task.endpoint.spec.CopyFrom(like.endpoint.spec)
     if start_after is not None:
         task.start_after.FromDatetime(start_after)
     if is_allocated(tx.view, service):
         with suppress(AllocationError):
             make_ready(tx, service, task, now)
+    return task
+
+
+def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:
+    """What all tasks of a spec have in common."""
+    task = pb.Task(spec=spec.task_template, spec_version=pb.Version(index=spec_version))
+    task.endpoint.spec.CopyFrom(spec.endpoint_spec)
+    cluster = view.cluster()
+    default = cluster.spec.task_defaults.log_driver if cluster is not None else pb.Driver()
+    if default.name and not (task.spec.log_driver.name or task.spec.log_driver.options):
+        task.spec.log_driver.CopyFrom(default)
     return task
 
 
@@ -231,9 +235,9 @@ def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> b
 
 
 def unchanged_service(tx: Transaction, planned: pb.Service) -> pb.Service | None:
-    """The service, unless its spec or status has changed since it was planned."""
+    """The service, unless its spec, gate or status has changed since it was planned."""
     current = tx.get(pb.Service, planned.id)
-    if current is None or current.spec != planned.spec:
+    if current is None or current.spec != planned.spec or current.gate != planned.gate:
         return None
     if current.update_status != planned.update_status or current.job_status != planned.job_status:
         return None

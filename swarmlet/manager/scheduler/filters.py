@@ -15,6 +15,7 @@ from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
@@ -149,6 +150,15 @@ def _platform(task: pb.Task) -> Check | None:
     return check if platforms else None
 
 
+def _version(task: pb.Task) -> Check | None:
+    """The node's agent waits for the client of `service run`; an older one would start without it."""
+
+    def check(account: NodeInfo) -> Collection[str]:
+        return () if account.node.description.feature_level >= DEPLOYMENTS_LEVEL else ["service run"]
+
+    return check if task.one_off == pb.ONE_OFF_RUN else None
+
+
 def _resources(task: pb.Task) -> Check | None:
     """What the task reserves is not reserved by others."""
     reserved = task.spec.resources.reservations
@@ -207,6 +217,7 @@ FILTERS = (
     Filter("routes", "routes cannot reach {}", _routes),
     Filter("constraints", "scheduling constraints not satisfied on {}", _constraints),
     Filter("platform", "unsupported platform on {}", _platform),
+    Filter("version", "Swarmlet is too old on {}", _version),
     # What depends on other tasks comes last: a node that could never run the task is reported as such.
     Filter("resources", "insufficient resources on {}", _resources),
     Filter("host_port", "host-mode port already in use on {}", _host_ports),

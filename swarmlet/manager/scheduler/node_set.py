@@ -46,7 +46,7 @@ class NodeInfo:
         for task in tasks:
             if is_occupying(task):
                 self._book(task, task.assigned_generic_resources, 1)
-            elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
+            elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED) and not task.one_off:
                 self._failures.setdefault(_revision(task), []).append(ended_at(task))
 
     def give(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
@@ -75,7 +75,7 @@ class NodeInfo:
         for port, address in host_ports(task):
             self._host_ports[port][address] += sign
         # A task that is being stopped still uses the node, but is no reason to avoid it.
-        if is_to_run(task.desired_state):
+        if is_to_run(task.desired_state) and not task.one_off:
             self.tasks += sign
             self.tasks_by_service[task.service_id] += sign
 

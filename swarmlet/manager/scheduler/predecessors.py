@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
 from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
-from swarmlet.manager.orchestrator.tasks import age_order
+from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
 from swarmlet.store.tables import Tables, slot_key
 
 
@@ -51,11 +51,31 @@ def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
 def home_of(view: Tables, task: pb.Task) -> str:
     """The node with the task's volumes, where the slot's last task ran; empty if it may go anywhere.
 
-    For services that want their tasks to go back there.
+    For services that want their tasks to go back there, and for the first task after pre_start.
     """
-    if not task.slot or not task.spec.placement.sticky_volumes or not local_mounts(task.spec):
+    if not task.slot or task.one_off or not local_mounts(task.spec):
         return ""
+    if not task.spec.placement.sticky_volumes:
+        return _prepared_on(view, task)
     before = [t for t in view.tasks.find("slot", slot_key(task)) if t.id != task.id and t.node_id]
     # A task that never ran has left nothing in the volumes.
     last = max(before, key=lambda t: (t.HasField("running_since"), age_order(t)), default=None)
-    return last.node_id if last is not None else ""
+    return last.node_id if last is not None else _prepared_on(view, task)
+
+
+def _prepared_on(view: Tables, task: pb.Task) -> str:
+    """The node where pre_start has just written to the volumes of the task's slot; empty if there is none."""
+    steps = [
+        step
+        for step in view.tasks.find("one_off", task.service_id)
+        if step.one_off == pb.ONE_OFF_PRE_START
+        and step.status.state == pb.TASK_STATE_COMPLETE
+        and step.slot == task.slot
+        and step.spec_version.index <= task.spec_version.index
+    ]
+    if (last := max(steps, key=age_order, default=None)) is None:
+        return ""
+    others = (other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id)
+    is_first = all(other.spec_version.index < last.spec_version.index for other in others)
+    node = view.nodes.get(last.node_id)
+    return last.node_id if is_first and node is not None and takes_tasks(node) else ""

@@ -17,6 +17,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
+from swarmlet.api.revision import is_held_back, is_unseen
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
@@ -148,6 +149,8 @@ def _move(tx: Transaction, planned: pb.Task, now: datetime) -> None:
     task = tx.get(pb.Task, planned.id)
     service = tx.get(pb.Service, planned.service_id)
     if task is None or service is None or not is_running(task) or service.update_status.state in UPDATING:
+        return
+    if is_unseen(service) or is_held_back(service):
         return
     others = (other for other in tx.view.tasks.find("slot", slot_key(task)) if other.id != task.id)
     if tx.fills(slot_key(task)) or any(is_desired_up(other) for other in others):

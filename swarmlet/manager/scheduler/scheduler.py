@@ -111,7 +111,8 @@ def _alike(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     """Tasks that every filter judges alike, together; those with a node of their own come first."""
     groups: dict[object, list[pb.Task]] = {}
     for task in waiting:
-        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id)
+        own = task.id if task.one_off else ""
+        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id, own)
         groups.setdefault(key, []).append(task)
     in_order = sorted(groups.items(), key=lambda item: str(item[0]))
     return [sorted(tasks, key=lambda t: (t.slot, t.id)) for _, tasks in in_order]

@@ -56,6 +56,8 @@ def container_config(
         "Hostname": spec.hostname,
         "Tty": spec.tty,
         "OpenStdin": spec.open_stdin,
+        # The end of the client's input is the end of the program's.
+        "StdinOnce": spec.open_stdin and task.one_off == pb.ONE_OFF_RUN,
         "StopSignal": spec.stop_signal,
     }
     config.update((name, value) for name, value in optional.items() if value)

@@ -356,6 +356,11 @@ class DockerController(Controller):
             tty = self._task.spec.container_spec.tty
             return await attach(engine, container, tty=tty, stdin=spec.stdin)
 
+    async def connect(self, spec: pb.ExecSpec) -> Execution:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            return await attach(self._runtime.engine, container, tty=spec.tty, stdin=spec.stdin)
+
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         container = await self._running()
         with _engine_errors(TaskFailed):

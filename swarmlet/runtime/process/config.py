@@ -55,10 +55,12 @@ def plan_program(
     context = resources.template_context(task, address)
     with rejected_if_invalid():
         spec = expand_container_spec(task.spec.container_spec, context)
-        command = [expand(word, context, "command") for word in (*spec.command, *spec.args)]
+        # As for an engine, one empty word stands for no entrypoint.
+        entrypoint = () if spec.command == [""] else spec.command
+        command = [expand(word, context, "command") for word in (*entrypoint, *spec.args)]
     _refuse_mounts(spec)
     ignored = [name for name in _WITHOUT_EFFECT if _asks_for(spec, name)]
-    if ignored:
+    if ignored and not task.one_off:
         _log.warning("fields without effect in the process runtime", task_id=task.id, fields=ignored)
     if not command:
         raise TaskRejected(
@@ -71,6 +73,7 @@ def plan_program(
         "HOME": _home_of(credentials.uid if credentials else os.getuid()),
         "LANG": "C.UTF-8",
         "HOSTNAME": spec.hostname or resources.node_hostname,
+        **({"TERM": "xterm"} if spec.tty and task.one_off else {}),
         **environment,
         **task_variables(
             task,

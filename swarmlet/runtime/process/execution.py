@@ -1,7 +1,7 @@
 """Commands in the tasks of the process runtime: children of the daemon, in the task's environment.
 
 Called by the process runtime. A command ends with its user's connection, and so does every process
-that it has started.
+that it has started. The task of `service run` has the same kind of streams, and a supervisor.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ import signal
 import struct
 import subprocess
 import termios
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from io import FileIO
 
 from swarmlet.api import pb
 from swarmlet.runtime import procfs
-from swarmlet.runtime.base import LogRecord
-from swarmlet.runtime.process.supervisor import Program
+from swarmlet.runtime.base import LogRecord, TaskFailed
+from swarmlet.runtime.process.supervisor import Credentials, Program, Redirection, SupervisedProgram
 from swarmlet.runtime.procfs import ProcessTable
 from swarmlet.util.task_set import cancel, first_of
 
@@ -33,15 +34,13 @@ _END_OF_FILE = b"\x04"
 """The character that a terminal takes for the end of the input (Ctrl-D)."""
 
 
-class ProcessExecution:
-    """Implements `runtime.base.Execution`."""
+class _Streams:
+    """Our ends of a process's pipes, or of its terminal. Reading and writing them must not block."""
 
-    def __init__(self, started: _Started, *, table: ProcessTable, task_ended: asyncio.Event) -> None:
-        self._process = started.process
-        self._outputs = started.outputs
-        self._input = started.input
-        self._table = table
-        self.has_terminal = started.input in started.outputs.values()
+    def __init__(self, outputs: dict[pb.LogStream.ValueType, FileIO], stdin: FileIO | None) -> None:
+        self._outputs = outputs
+        self._input = stdin
+        self.has_terminal = stdin in outputs.values()
         self._is_over = False
         self._sleepers: set[asyncio.Event] = set()
         """For coroutines that wait until a file is ready; all are set when the command ends."""
@@ -49,7 +48,7 @@ class ProcessExecution:
             _CHUNKS_AHEAD_MAX
         )
         self._loop = asyncio.get_running_loop()
-        self._life = asyncio.create_task(self._live(task_ended))
+        self._life: asyncio.Task[None] | None = None
 
     async def read(self) -> tuple[pb.LogStream.ValueType, bytes] | None:
         return await self._chunks.get()
@@ -76,38 +75,26 @@ class ProcessExecution:
         if self.has_terminal and self._input is not None:
             _resize(self._input, size)
 
-    async def exit_code(self) -> int:
-        code = self._process.wait()
-        return 128 - code if code < 0 else code
-
     async def close(self) -> None:
         await cancel(self._life)
-        await self._end()
         for file in (self._input, *self._outputs.values()):
             if file is not None:
                 file.close()
         self._input = None
 
-    async def _live(self, task_ended: asyncio.Event) -> None:
-        record = procfs.read_record(self._process.pid)
+    async def _live(self, ended: Callable[[], Awaitable[object]]) -> None:
+        """Passes the output on until the process has `ended`."""
         copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
         try:
-            if record is not None:
-                await first_of(procfs.has_ended(record), task_ended.wait())
-            await self._end()
+            await ended()
+            self._wake_for_good()
             # Processes that it started may hold its output open for ever: only what is there already is read.
             await asyncio.gather(*copies)
             await self._chunks.put(None)
         finally:
             await cancel(*copies)
 
-    async def _end(self) -> None:
-        """Kills the rest of the command's session, whose id stays reserved until the command is reaped."""
-        if self._process.returncode is None:
-            for record in await self._table.snapshot():
-                if record.session == self._process.pid:
-                    procfs.send_signal(record, signal.SIGKILL)
-            await asyncio.to_thread(self._process.wait)
+    def _wake_for_good(self) -> None:
         self._is_over = True
         for sleeper in self._sleepers:
             sleeper.set()
@@ -138,6 +125,95 @@ class ProcessExecution:
         finally:
             unwatch(file.fileno())
             self._sleepers.discard(woken)
+
+
+class ProcessExecution(_Streams):
+    """Implements `runtime.base.Execution`."""
+
+    def __init__(self, started: _Started, *, table: ProcessTable, task_ended: asyncio.Event) -> None:
+        super().__init__(started.outputs, started.input)
+        self._process = started.process
+        self._table = table
+        self._life = asyncio.create_task(self._live(partial(self._until_ended, task_ended)))
+
+    async def exit_code(self) -> int:
+        code = self._process.wait()
+        return 128 - code if code < 0 else code
+
+    async def close(self) -> None:
+        await cancel(self._life)
+        await self._end()
+        await super().close()
+
+    async def _until_ended(self, task_ended: asyncio.Event) -> None:
+        if (record := procfs.read_record(self._process.pid)) is not None:
+            await first_of(procfs.has_ended(record), task_ended.wait())
+        await self._end()
+
+    async def _end(self) -> None:
+        """Kills the rest of the command's session, whose id stays reserved until the command is reaped."""
+        if self._process.returncode is None:
+            for record in await self._table.snapshot():
+                if record.session == self._process.pid:
+                    procfs.send_signal(record, signal.SIGKILL)
+            await asyncio.to_thread(self._process.wait)
+        self._wake_for_good()
+
+
+class ProgramConnection(_Streams):
+    """Implements `runtime.base.Execution` for a task's own program, from before its start. Raises OSError."""
+
+    def __init__(self, spec: pb.ExecSpec, credentials: Credentials | None) -> None:
+        self._theirs = contextlib.ExitStack()
+        self._program: SupervisedProgram | None = None
+        self._is_closed = False
+        if spec.tty:
+            terminal, descriptor = self._open(os.openpty(), "r+", credentials)
+            _resize(terminal, spec.size)
+            self._redirection = Redirection("<&3 >&3 2>&3 3>&-", terminal=os.ttyname(descriptor))
+            super().__init__({pb.LOG_STREAM_STDOUT: terminal}, terminal)
+            return
+        stdout, out = self._open(os.pipe(), "r", credentials)
+        stderr, err = self._open(os.pipe(), "r", credentials)
+        # By their paths: a shell knows only the descriptors up to 9.
+        words, descriptors, stdin = f">/dev/fd/{out} 2>/dev/fd/{err}", [out, err], None
+        if spec.stdin:
+            stdin, descriptor = self._open(os.pipe()[::-1], "w", credentials)
+            words, descriptors = f"{words} </dev/fd/{descriptor}", [*descriptors, descriptor]
+        self._redirection = Redirection(words, descriptors)
+        super().__init__({pb.LOG_STREAM_STDOUT: stdout, pb.LOG_STREAM_STDERR: stderr}, stdin)
+
+    def _open(self, ends: tuple[int, ...], mode: str, credentials: Credentials | None) -> tuple[FileIO, int]:
+        ours, theirs = FileIO(ends[0], mode), ends[1]
+        self._theirs.callback(os.close, theirs)
+        os.set_blocking(ours.fileno(), False)
+        if credentials is not None:
+            os.fchown(theirs, credentials.uid, -1)
+        return ours, theirs
+
+    async def launch(
+        self, launch: Callable[[Redirection], Awaitable[SupervisedProgram]]
+    ) -> SupervisedProgram:
+        """Raises TaskFailed, also if the client has gone."""
+        if self._is_closed:
+            raise TaskFailed("task: stopped before it was started")
+        # Not for `close` any more: the descriptors must stay what they are until the supervisor has them.
+        with self._theirs.pop_all():
+            self._program = await launch(self._redirection)
+        if not self._is_closed:
+            self._life = asyncio.create_task(self._live(self._program.ended.wait))
+        return self._program
+
+    async def exit_code(self) -> int:
+        assert self._program is not None
+        return self._program.exit_code or 0
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self._theirs.close()
+        await cancel(self._life)
+        self._wake_for_good()
+        await super().close()
 
 
 NEWS = pb.LogOptions(stdout=True, stderr=True, follow=True, tail=0)

@@ -29,6 +29,7 @@ import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any, TypeVar
@@ -62,10 +63,10 @@ from swarmlet.runtime.process.config import (
     startable,
     stop_signal_of,
 )
-from swarmlet.runtime.process.execution import NEWS, Attachment, execute
+from swarmlet.runtime.process.execution import NEWS, Attachment, ProgramConnection, execute
 from swarmlet.runtime.process.health import HealthCheck, keep_checking
 from swarmlet.runtime.process.logs import LogClock, read_logs
-from swarmlet.runtime.process.supervisor import Program, SupervisedProgram, run_briefly
+from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet, first_of, to_the_end
@@ -240,10 +241,10 @@ class ProcessRuntime:
         self._records[task.id] = record
         return program
 
-    async def launch(self, task_id: str, program: Program) -> SupervisedProgram:
+    async def launch(self, task_id: str, program: Program, redirection: Redirection) -> SupervisedProgram:
         """Starts the program unless it was started before. Raises TaskFailed."""
         try:
-            await supervisor.launch(self.directory_of(task_id), program, self.executor)
+            await supervisor.launch(self.directory_of(task_id), program, self.executor, redirection)
         except OSError as error:
             raise TaskFailed(f"cannot start the task on node {self.hostname}: {error}") from error
         launched = self.program(task_id)
@@ -314,6 +315,7 @@ class ProcessController(Controller):
         self._launching: asyncio.Task[SupervisedProgram] | None = None
         self._checking: asyncio.Task[Any] | None = None
         self._check_output = bytearray()
+        self._connection: ProgramConnection | None = None
 
     async def prepare(self) -> None:
         if self._runtime.program(self._task.id) is None:
@@ -327,7 +329,7 @@ class ProcessController(Controller):
                 raise TaskFailed("task: stopped before it was started")
             if self._launching is None:
                 plan = await self._planned()
-                self._launching = asyncio.create_task(self._runtime.launch(self._task.id, plan))
+                self._launching = asyncio.create_task(self._launch(plan))
             try:
                 # If this is cancelled, the start goes on, and `shutdown` finds the program.
                 program = await asyncio.shield(self._launching)
@@ -339,6 +341,11 @@ class ProcessController(Controller):
                 await self._begin_checking(check, program)
             await self._until_healthy(program)
             (self._directory / "healthy").touch()
+
+    async def _launch(self, plan: Program) -> SupervisedProgram:
+        if self._connection is None:
+            return await self._runtime.launch(self._task.id, plan, Redirection())
+        return await self._connection.launch(partial(self._runtime.launch, self._task.id, plan))
 
     async def wait(self) -> None:
         await self._until_ended(self._existing())
@@ -420,6 +427,14 @@ class ProcessController(Controller):
             return await execute(command, spec, table=self._runtime.table, task_ended=program.ended)
         except (OSError, TaskRejected) as error:
             raise TaskFailed(f"cannot run a command in the task: {error}") from error
+
+    async def connect(self, spec: pb.ExecSpec) -> Execution:
+        credentials = (await self._planned()).credentials
+        try:
+            self._connection = ProgramConnection(spec, credentials)
+        except OSError as error:
+            raise TaskFailed(f"cannot connect to the task: {error}") from error
+        return self._connection
 
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         """Starts a child of the daemon: it also ends with the daemon."""

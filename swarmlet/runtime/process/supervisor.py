@@ -46,13 +46,13 @@ read -r SWARMLET_STAT </proc/self/stat
 set -C
 echo "$SWARMLET_STAT" >supervisor || exit 125
 set +C
-(
+{terminal}(
 read -r SWARMLET_STAT </proc/self/stat
 echo "$SWARMLET_STAT" >program
 trap '' PIPE
 echo "$SWARMLET_STAT"
 trap - PIPE
-exec >>stdout.log 2>>stderr.log
+exec {redirections}
 {place}cd "$0" || exit 126
 exec "$@"
 )
@@ -153,6 +153,17 @@ class Program:
         return {name: f"SWARMLET_VARIABLE_{number}" for number, name in enumerate(lost)}
 
 
+@dataclass(frozen=True)
+class Redirection:
+    """A program's standard streams, if they are not its log files."""
+
+    shell_words: str = ">>stdout.log 2>>stderr.log"
+    descriptors: Sequence[int] = ()
+    """Those that the words name, which the supervisor inherits."""
+    terminal: str = ""
+    """The path of a terminal, which is descriptor 3 for the words."""
+
+
 class SupervisedProgram(ContainerState):
     """One program that runs or has ended. Made by `launch` or `adopt`; lives until the daemon ends."""
 
@@ -244,13 +255,25 @@ class SupervisedProgram(ContainerState):
         return [record for record in processes if record.session in sessions or record == self.program]
 
 
-async def launch(directory: Path, program: Program, executor: Executor) -> None:
+async def launch(
+    directory: Path, program: Program, executor: Executor, redirection: Redirection = Redirection()
+) -> None:
     """Starts `program` with its files in `directory`, which exists; returns when it runs.
 
     Does nothing when another supervisor already has the directory. `adopt` then gives
     the program, or None when the shell could not begin. Raises OSError. Not to be cancelled.
     """
-    start = partial(program.start, _SCRIPT, program.shell_words(), cwd=directory, stdout=subprocess.PIPE)
+    # It becomes the controlling terminal only if the session's first process opens it.
+    terminal = f"exec 3<>{shlex.quote(redirection.terminal)}\n" if redirection.terminal else ""
+    script = _SCRIPT.format(terminal=terminal, redirections=redirection.shell_words, place="{place}")
+    start = partial(
+        program.start,
+        script,
+        program.shell_words(),
+        cwd=directory,
+        stdout=subprocess.PIPE,
+        pass_fds=redirection.descriptors,
+    )
     shell = await asyncio.get_running_loop().run_in_executor(executor, start)
     # It is meant to outlive us, and is reaped by pid when its end is seen: Popen shall not wait for it.
     shell.returncode = 0

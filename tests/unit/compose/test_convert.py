@@ -78,6 +78,19 @@ def test_what_docker_has_no_key_for_is_asked_for_beside_its_keys() -> None:
     )
 
 
+@pytest.mark.parametrize("form", ["pre_start: STEPS", "x-swarmlet: {pre_start: STEPS}"])
+def test_pre_start_is_a_key_of_the_service_or_of_its_extension(form: str) -> None:
+    steps = "[{command: migrate a\\ b, environment: [TOKEN]}, {image: tools, per_replica: false}]"
+    text = f"services: {{web: {{image: a, {form.replace('STEPS', steps)}}}}}"
+
+    assert list(a_stack(text, TOKEN="t").services["web"].pre_start.steps) == [
+        pb.PreStartStep(args=["migrate", "a b"], env=["TOKEN=t"]),
+        pb.PreStartStep(image="tools:latest"),
+    ]
+    with pytest.raises(ComposeError, match="per_replica is not supported"):
+        a_stack(text.replace("false", "true"))
+
+
 def test_files_may_come_from_the_compose_file_or_the_environment() -> None:
     stack = a_stack(
         """

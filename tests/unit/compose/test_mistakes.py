@@ -57,7 +57,6 @@ services:
     platform: linux/amd64
     ports: [{target: 80, app_protocol: http}]
     post_start: [{command: a}]
-    pre_start: [{command: a}]
     pre_stop: [{command: a}]
     privileged: true
     provider: {type: a}

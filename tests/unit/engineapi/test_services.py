@@ -211,6 +211,8 @@ def a_richer_service() -> pb.Service:
     task.container_spec.privileges.devices.add(path_on_host="/dev/null", path_in_container="/dev/null")
     task.resources.swap_bytes = 0
     service.spec.follow_image_ns = 10**11
+    service.spec.canary.tasks = 1
+    service.spec.pre_start.steps.add(args=["migrate"])
     service.spec.mode.replicated.autoscale.CopyFrom(pb.Autoscale(min=1, max=9, cpu_percent=50))
     service.spec.endpoint_spec.ports.add(target_port=80, published_port=80, source=pb.PORT_SOURCE_PRESERVE)
     return service

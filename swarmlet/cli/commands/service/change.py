@@ -194,6 +194,21 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> 
     _report(client, args[0], response, given)
 
 
+@click.command("promote", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@detach_flag
+@quiet_flag
+@wait_timeout_flag
+@click.pass_obj
+def promote(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Let an update that is held at its canaries replace the other tasks"""
+    client = options.connect()
+
+    def begin(reference: str) -> None:
+        _report(client, reference, client.update(pb.Service, reference, promote=True), given)
+
+    for_each(args, begin)
+
+
 @click.command("restart", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
 @detach_flag
 @quiet_flag

@@ -1,4 +1,4 @@
-"""`service exec` and `service attach`: this terminal, connected to a command in a task anywhere."""
+"""`service exec`, `run` and `attach`: this terminal, connected to a command in a task anywhere."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
 from swarmlet.api import pb
 from swarmlet.cli.client import Client
-from swarmlet.cli.commands.service.flags import parse_env
+from swarmlet.cli.commands.service.flags import parse_env, parse_words
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
@@ -27,6 +27,59 @@ from swarmlet.cli.options import GlobalOptions
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"
 """Ctrl-P Ctrl-Q, as in Docker."""
+
+Request = pb.ExecRequest | pb.RunTaskRequest
+
+
+def _command_flags(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Those of both `exec` and `run`."""
+    flags = (
+        click.option(
+            "-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables"
+        ),
+        click.option(
+            "--env-file",
+            multiple=True,
+            metavar="list",
+            shell_complete=for_flag(files),
+            help="Read in a file of environment variables",
+        ),
+        BoolFlag.option("-i", "--interactive", help="Keep STDIN open"),
+        BoolFlag.option(
+            "--privileged", help="Give extended privileges to the command, if the cluster allows it"
+        ),
+        BoolFlag.option("-t", "--tty", help="Allocate a pseudo-TTY"),
+        click.option(
+            "-u",
+            "--user",
+            metavar="string",
+            default="",
+            help='Username or UID (format: "<name|uid>[:<group|gid>]")',
+        ),
+        click.option(
+            "-w", "--workdir", metavar="string", default="", help="Working directory inside the task"
+        ),
+    )
+    for flag in reversed(flags):
+        function = flag(function)
+    return function
+
+
+def _spec_of(command: Sequence[str], given: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
+    from swarmlet.cli.commands.service.spec import environment
+
+    if not detach and given["interactive"] and given["tty"] and not sys.stdin.isatty():
+        raise CliError("the input device is not a TTY")
+    return pb.ExecSpec(
+        command=command,
+        env=[entry for entry in environment(given["env_file"], given["env"]) if "=" in entry],
+        user=given["user"],
+        dir=given["workdir"],
+        tty=given["tty"],
+        stdin=given["interactive"] and not detach,
+        detach=detach,
+        privileged=given["privileged"],
+    )
 
 
 @click.command(
@@ -37,54 +90,53 @@ _DETACH_KEYS = b"\x10\x11"
     completes=names("services"),
 )
 @BoolFlag.option("-d", "--detach", help="Detached mode: run command in the background")
-@click.option("-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables")
-@click.option(
-    "--env-file",
-    multiple=True,
-    metavar="list",
-    shell_complete=for_flag(files),
-    help="Read in a file of environment variables",
-)
-@BoolFlag.option("-i", "--interactive", help="Keep STDIN open")
-@BoolFlag.option("--privileged", help="Give extended privileges to the command, if the cluster allows it")
-@BoolFlag.option("-t", "--tty", help="Allocate a pseudo-TTY")
-@click.option(
-    "-u", "--user", metavar="string", default="", help='Username or UID (format: "<name|uid>[:<group|gid>]")'
-)
-@click.option("-w", "--workdir", metavar="string", default="", help="Working directory inside the task")
+@_command_flags
 @click.pass_obj
-def exec_command(
-    options: GlobalOptions,
-    args: tuple[str, ...],
-    detach: bool,
-    env: tuple[str, ...],
-    env_file: tuple[str, ...],
-    interactive: bool,
-    privileged: bool,
-    tty: bool,
-    user: str,
-    workdir: str,
-) -> int:
+def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **given: Any) -> int:
     """Execute a command in a running task, on whatever node it is
 
     For a service, the first running task is used; name another as SERVICE.SLOT.
     """
-    from swarmlet.cli.commands.service.spec import environment
+    request = pb.ExecRequest(reference=args[0], spec=_spec_of(args[1:], given, detach=detach))
+    return _Connection(options.connect(), request).run()
 
-    if not detach and interactive and tty and not sys.stdin.isatty():
-        raise CliError("the input device is not a TTY")
+
+@click.command(
+    "run",
+    cls=Command,
+    usage="[OPTIONS] SERVICE [COMMAND] [ARG...]",
+    interspersed=False,
+    completes=names("services"),
+)
+@click.option("--entrypoint", type=Flag("command", parse_words), help="Overwrite the service's entrypoint")
+@click.option(
+    "--node",
+    metavar="string",
+    default="",
+    shell_complete=for_flag(names("nodes")),
+    help="Run it on this node",
+)
+@_command_flags
+@click.pass_obj
+def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
+    """Run a command in a one-off task of a service
+
+    The task has the service's image, environment, networks, secrets, configs and volumes, but
+    not its ports, names and health check. It runs where the data of the first replica is; name
+    another as SERVICE.SLOT. It is removed when this command ends, whose exit status is the task's.
+    """
     reference, *command = args
-    spec = pb.ExecSpec(
-        command=command,
-        env=[entry for entry in environment(env_file, env) if "=" in entry],
-        user=user,
-        dir=workdir,
-        tty=tty,
-        stdin=interactive and not detach,
-        detach=detach,
-        privileged=privileged,
-    )
-    return _Connection(options.connect(), reference, spec).run()
+    if command[:1] == ["--"]:
+        del command[0]
+    elif command and command[0].startswith("-") and given["entrypoint"] is None:
+        raise CliError(
+            f"{command[0]} comes after the service: flags go before it, and a command that begins "
+            "with a dash goes after --"
+        )
+    request = pb.RunTaskRequest(reference=reference, spec=_spec_of(command, given), node=given["node"])
+    if given["entrypoint"] is not None:
+        request.entrypoint.extend(given["entrypoint"] or [""])
+    return _Connection(options.connect(), request).run()
 
 
 @click.command("attach", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))
@@ -95,18 +147,16 @@ def attach(options: GlobalOptions, args: tuple[str, ...], no_stdin: bool) -> int
 
     The task goes on when you leave: with Ctrl-C, or Ctrl-P Ctrl-Q where it has a terminal.
     """
-    spec = pb.ExecSpec(stdin=not no_stdin)
-    return _Connection(options.connect(), args[0], spec, can_detach=True).run()
+    request = pb.ExecRequest(reference=args[0], spec=pb.ExecSpec(stdin=not no_stdin))
+    return _Connection(options.connect(), request, can_detach=True).run()
 
 
 class _Connection:
     """One command's streams: its output here, and this process's input there."""
 
-    def __init__(
-        self, client: Client, reference: str, spec: pb.ExecSpec, *, can_detach: bool = False
-    ) -> None:
+    def __init__(self, client: Client, request: Request, *, can_detach: bool = False) -> None:
         self._client = client
-        self._request = pb.ExecRequest(reference=reference, spec=spec)
+        self._request = request
         self._can_detach = can_detach
         self._has_started = threading.Event()
         """Set once the command of the last attempt has started."""
@@ -118,13 +168,13 @@ class _Connection:
         if self._request.spec.tty:
             self._request.spec.size.CopyFrom(_terminal_size())
 
-        def send_request() -> Iterator[pb.ExecRequest]:
+        def send_request() -> Iterator[Request]:
             self._has_started = threading.Event()
             return self._requests(self._has_started)
 
-        outputs = self._client.stream(
-            self._client.control.Exec, send_request, may_repeat=lambda: not self._has_started.is_set()
-        )
+        control = self._client.control
+        method = control.Exec if isinstance(self._request, pb.ExecRequest) else control.RunTask
+        outputs = self._client.stream(method, send_request, may_repeat=lambda: not self._has_started.is_set())
         first = next(outputs, None)
         if first is None:
             raise CliError("the command did not start")
@@ -145,7 +195,7 @@ class _Connection:
                 raise
         raise CliError("the connection to the command was lost")
 
-    def _requests(self, has_started: threading.Event) -> Iterator[pb.ExecRequest]:
+    def _requests(self, has_started: threading.Event) -> Iterator[Request]:
         """Runs in a thread of its own. Reads no input before the command has started."""
         yield self._request
         if self._request.spec.detach:
@@ -170,7 +220,7 @@ class _Connection:
                 else:
                     sources.remove(source)
                     message = pb.ExecInput(stdin_closed=True)
-                yield pb.ExecRequest(input=message)
+                yield type(self._request)(input=message)
 
     @contextmanager
     def _terminal(self, *, is_raw: bool) -> Iterator[None]:

@@ -48,7 +48,7 @@ or rolled back.
 """
 
 
-def _words(text: str) -> list[str]:
+def parse_words(text: str) -> list[str]:
     # Python's shlex keeps backslashes between double quotes that Docker's takes away.
     from swarmlet.compose.syntax import split_command
 
@@ -92,7 +92,7 @@ _TYPES: Mapping[str, Flag] = {
     "duration": Flag("duration", parse_duration, DURATION),
     "positive": Flag("duration", parse_positive_duration, DURATION),
     "patience": Flag("duration", parse_wait_timeout, DURATION),
-    "command": Flag("command", _words),
+    "command": Flag("command", parse_words),
     "port": Flag("port", _port),
     "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.update")),
     "route": Flag("route", _attachment("parse_added", "swarmlet.cli.commands.service.routes")),
@@ -226,6 +226,17 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
         f"Time to wait before force killing a container {_ANY_UNIT} (default 10s)",
     ),
     ("--stop-signal", "string", "Signal to stop the container"),
+    (
+        "--update-canary",
+        "uint",
+        "Hold every update after this many tasks, until it is promoted (0 for never)",
+    ),
+    (
+        "--update-canary-wait",
+        "duration",
+        f"Promote a held update after this time {_ANY_UNIT} (0s to wait for `service promote`)",
+    ),
+    ("--pre-start-timeout", "duration", f"Time limit of each --pre-start command {_ANY_UNIT} (default 10m)"),
     ("--update-delay", "duration", f"Delay between updates {_ANY_UNIT} (default 0s)"),
     (
         "--update-failure-action",
@@ -308,6 +319,11 @@ _REPEATED_IN_BOTH: tuple[tuple[str, str, str], ...] = (
     ("--cap-add", "list", "Add Linux capabilities"),
     ("--cap-drop", "list", "Drop Linux capabilities"),
     ("--log-opt", "env", "Logging driver options"),
+    (
+        "--pre-start",
+        "command",
+        'Command that must succeed in a one-off task before each rollout ("" for none)',
+    ),
     ("--security-opt", "list", "Security options"),
 )
 # The types of -rm flags that take more than a name.

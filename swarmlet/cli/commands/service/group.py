@@ -43,6 +43,11 @@ _ELSEWHERE = {
         "swarmlet.cli.commands.service.history", "history", "Show the last revisions of a service"
     ),
     "logs": Lazy("swarmlet.cli.commands.service.logs", "service_logs", "Fetch the logs of a service or task"),
+    "promote": Lazy(
+        "swarmlet.cli.commands.service.change",
+        "promote",
+        "Let an update that is held at its canaries replace the other tasks",
+    ),
     "rebalance": Lazy(
         "swarmlet.cli.commands.service.change",
         "rebalance",
@@ -56,6 +61,7 @@ _ELSEWHERE = {
     "rollback": Lazy(
         "swarmlet.cli.commands.service.change", "rollback", "Revert changes to a service's configuration"
     ),
+    "run": Lazy("swarmlet.cli.commands.service.exec", "run", "Run a command in a one-off task of a service"),
     "scale": Lazy(
         "swarmlet.cli.commands.service.change", "scale", "Scale one or multiple replicated services"
     ),
@@ -92,7 +98,7 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
             "ID": short_id(found.id),
             "Name": found.spec.name,
             "Mode": (found.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
-            "Replicas": _replicas(found),
+            "Replicas": _replicas(found) + _gate(found),
             "Image": familiar_image(found.spec.task_template.container_spec.image),
             "Ports": ingress_ports(found.endpoint.ports),
         }
@@ -114,6 +120,17 @@ def _replicas(found: pb.Service) -> str:
         return f"{counts} ({status.completed_tasks}/{completions[kind]} completed)"
     most = found.spec.task_template.placement.max_replicas
     return f"{counts} (max {most} per node)" if most and kind == "replicated" else counts
+
+
+def _gate(found: pb.Service) -> str:
+    """What holds the service's update back."""
+    state = found.update_status.state
+    if found.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        return " (pre_start failed)" if state == pb.UPDATE_STATE_PAUSED else " (pre_start)"
+    if found.gate.stage == pb.ROLLOUT_STAGE_CANARY:
+        words = {pb.UPDATE_STATE_HELD: " (canary held)", pb.UPDATE_STATE_PAUSED: " (canary failed)"}
+        return words.get(state, " (canary)")
+    return ""
 
 
 @service.command("ps", usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)

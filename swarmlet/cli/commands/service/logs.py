@@ -12,6 +12,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.logposition import LogPosition
+from swarmlet.api.taskstate import place_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.framework.command import BoolFlag, Command
@@ -199,12 +200,13 @@ def _prefixes(
     width = max(len(f"{names.service(s.id)}.{s.spec.mode.replicated.replicas}") for s in services)
     known: dict[tuple[str, str], str] = {}
 
-    def slot_of(task_id: str) -> int:
+    def slot_of(task_id: str) -> int | str:
         try:
-            return client.get(pb.Task, task_id).slot
+            task = client.get(pb.Task, task_id)
         except NotFound:
             # It has been reaped; the line is still worth showing.
             return 0
+        return place_of(task) if task.one_off else task.slot
 
     def prefix(line: pb.LogLine) -> str:
         key = (line.task_id, line.node_id)

@@ -269,6 +269,15 @@ def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
             config.parallelism = 1
             config.monitor_ns = UPDATE_MONITOR_NS
         set_given(config, given, fields)
+    if given["update_canary"] == 0:
+        spec.ClearField("canary")
+    set_given(spec.canary, given, {"update_canary": "tasks", "update_canary_wait": "wait_ns"})
+    if given["pre_start"]:
+        del spec.pre_start.steps[:]
+        spec.pre_start.steps.extend(pb.PreStartStep(args=words) for words in given["pre_start"] if words)
+        if not spec.pre_start.steps:
+            spec.ClearField("pre_start")
+    set_given(spec.pre_start, given, {"pre_start_timeout": "timeout_ns"})
 
 
 def set_log_driver(task: pb.TaskSpec, given: Given) -> None:

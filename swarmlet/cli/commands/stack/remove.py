@@ -158,8 +158,8 @@ def _without_lost(
 
 
 def _name(task: pb.Task, nodes: Mapping[str, pb.Node]) -> str:
-    if task.slot:
-        return f"{task.service_name}.{task.slot}"
+    if task.slot or task.one_off:
+        return task.name
     node = nodes.get(task.node_id, pb.Node())
     return f"{task.service_name} on {node.description.hostname or short_id(task.node_id)}"
 

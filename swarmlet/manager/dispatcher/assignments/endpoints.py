@@ -36,7 +36,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         entry.routes.extend(service.spec.endpoint_spec.routes)
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
-    for task in sorted(view.tasks.find("service", service_id), key=lambda t: t.id):
+    for task in sorted(view.tasks_of(service_id), key=lambda t: t.id):
         endpoint = endpoint_of(view, task.id, entry)
         if endpoint is not None:
             entry.service_name = entry.service_name or task.service_name
@@ -163,14 +163,15 @@ def _hostname_of(view: Tables, task: pb.Task) -> str:
 
 
 def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueType:
-    if task.status.state != pb.TASK_STATE_RUNNING:
+    # Packets reach a one-off task, but no balancer and no name leads to it.
+    if task.status.state != pb.TASK_STATE_RUNNING or task.one_off:
         return pb.ENDPOINT_STATE_STARTING
     is_active = is_reachable and taskstate.is_running(task)
     return pb.ENDPOINT_STATE_ACTIVE if is_active else pb.ENDPOINT_STATE_DRAINING
 
 
 def _has_begun(task: pb.Task) -> bool:
-    return task.status.state == pb.TASK_STATE_STARTING
+    return task.status.state == pb.TASK_STATE_STARTING and not task.one_off
 
 
 def endpoint_facts(task: pb.Task) -> object:

@@ -1,0 +1,162 @@
+"""The gate of a rollout: a new revision passes `pre_start`, then its canaries, and is then released.
+
+The gate is in the service, so a new leader continues at the same point. It follows the spec, whoever has
+changed that, and no task is made of a spec that it has not seen. Until the release, tasks that are no
+canaries keep their revision, and new ones get the stable one: the revision from before the rollout.
+`pre_start` and `rollout` plan the two stages.
+"""
+
+from __future__ import annotations
+
+import json
+from copy import deepcopy
+from datetime import datetime
+from hashlib import sha256
+
+from google.protobuf.json_format import MessageToDict
+
+from swarmlet.api import pb
+from swarmlet.api.port_targets import ports_of_task
+from swarmlet.api.revision import IN_PROGRESS, Revision, has_gates, is_held_back, is_unseen, release
+from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.tasks import task_model, unchanged_service
+from swarmlet.manager.reconcile import edit
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+
+_AT_THE_GATE = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
+
+
+def is_due(service: pb.Service) -> bool:
+    """Whether `review` has to come before any other plan: the spec is new, or a user has resumed it."""
+    return is_unseen(service) or (is_held_back(service) and service.update_status.state not in _AT_THE_GATE)
+
+
+@edit
+def review(tx: Transaction, service_id: str, now: datetime) -> None:
+    """Brings the gate up to date with the spec."""
+    service = tx.get(pb.Service, service_id)
+    if service is None or not is_due(service):
+        return
+    with tx.edit(service) as changed:
+        gate = changed.gate
+        gate.spec_version.CopyFrom(service.spec_version)
+        if not has_gates(service.spec):
+            release(changed, now)
+            changed.ClearField("gate")
+        elif (digest := _digest(service.spec)) != gate.digest:
+            _begin(tx.view, changed, digest, now)
+        elif gate.stage == pb.ROLLOUT_STAGE_CANARY and not service.spec.canary.tasks:
+            release(changed, now)
+        if is_held_back(changed) and changed.update_status.state not in _AT_THE_GATE:
+            changed.update_status.CopyFrom(
+                pb.UpdateStatus(state=pb.UPDATE_STATE_UPDATING, message=IN_PROGRESS)
+            )
+            changed.update_status.started_at.FromDatetime(now)
+
+
+def _digest(spec: pb.ServiceSpec) -> bytes:
+    """Of what makes a rollout. As JSON, since protobuf's encoding may differ between managers."""
+    template = deepcopy(spec.task_template)
+    template.ClearField("placement")
+    template.container_spec.ClearField("pull_auth")
+    parts = [MessageToDict(message) for message in (template, *spec.pre_start.steps)]
+    ports = ports_of_task(spec.endpoint_spec)
+    return sha256(json.dumps([parts, ports], sort_keys=True).encode()).digest()
+
+
+def _begin(view: Tables, service: pb.Service, digest: bytes, now: datetime) -> None:
+    """Closes the gate for a new revision, unless that is a way back."""
+    gate = service.gate
+    # A first deployment has nothing to go back to that has passed.
+    is_first = is_held_back(service) and not gate.HasField("stable")
+    if not is_held_back(service):
+        if (stable := _stable_of(view, service)) is not None:
+            gate.stable.CopyFrom(stable)
+        gate.stable_digest = gate.digest
+    gate.digest = digest
+    for field in ("step", "step_task_id", "held_at"):
+        gate.ClearField(field)
+    is_rollback = service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+    if (is_rollback and not is_first) or digest == gate.stable_digest:
+        release(service, now)
+    elif service.spec.pre_start.steps:
+        gate.stage = pb.ROLLOUT_STAGE_PRE_START
+    else:
+        pass_pre_start(view, service, now)
+
+
+def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
+    """What ran before: the revision that a rollback returns to, unless the tasks have another."""
+    previous = service.previous_spec
+    tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
+    if not tasks:
+        has_not_passed = previous.pre_start.steps and not service.gate.digest
+        if not service.HasField("previous_spec") or has_not_passed:
+            return None
+        return task_model(view, previous, max(service.spec_version.index - 1, 1))
+    revision = Revision(service, view.nodes.get)
+    best = max(
+        tasks,
+        key=lambda t: (
+            revision.is_outdated(t),
+            t.spec.container_spec == previous.task_template.container_spec,
+            is_running(t),
+            -t.spec_version.index,
+        ),
+    )
+    return pb.Task(
+        spec=best.spec, spec_version=best.spec_version, endpoint=pb.Endpoint(spec=best.endpoint.spec)
+    )
+
+
+def pass_pre_start(view: Tables, service: pb.Service, now: datetime) -> None:
+    """Takes a service whose steps have all succeeded, or that has none, to its next stage."""
+    gate = service.gate
+    if not gate.HasField("stable"):
+        # A first deployment is no update.
+        service.ClearField("update_status")
+    elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(gate.stable):
+        gate.stage = pb.ROLLOUT_STAGE_CANARY
+        return
+    release(service, now)
+
+
+# ---- the canaries' stage
+
+
+@edit
+def hold(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: datetime) -> None:
+    """Holds the rollout, and says what happens next."""
+    if (service := unchanged_service(tx, s.service)) is None:
+        return
+    with tx.edit(service) as changed:
+        changed.gate.held_at.FromDatetime(since)
+        changed.update_status.state = pb.UPDATE_STATE_HELD
+        changed.update_status.message = hold_message(s, canaries, slots, since)
+
+
+def hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> str:
+    name, wait = s.service.spec.name, s.canary_wait
+    ending = f". It goes on by itself at {since + wait:%Y-%m-%d %H:%M:%S} UTC" if wait else ""
+    return (
+        f"the update is held with {canaries} of {slots} tasks on the new revision: go on with "
+        f"`swarmlet service promote {name}`, or go back with `swarmlet service rollback {name}`{ending}"
+    )
+
+
+@edit
+def interrupt_hold(tx: Transaction, s: PlanContext) -> None:
+    """For the time that further canaries take."""
+    if (service := unchanged_service(tx, s.service)) is not None:
+        with tx.edit(service) as changed:
+            changed.update_status.state = pb.UPDATE_STATE_UPDATING
+            changed.update_status.message = IN_PROGRESS
+
+
+@edit
+def promote(tx: Transaction, s: PlanContext) -> None:
+    if (service := unchanged_service(tx, s.service)) is not None:
+        with tx.edit(service) as changed:
+            release(changed, s.now)

@@ -1,0 +1,172 @@
+"""The first stage of a rollout: its `pre_start` steps run as one-off tasks, one after the other.
+
+A step's task is created in the same transaction that notes it in the gate, and only when all earlier ones
+of the service are known to have ended: no leader runs a step a second time beside the first. A step that
+fails is not repeated until a user deploys again.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.privileges import spec_refusal
+from swarmlet.api.revision import IN_PROGRESS
+from swarmlet.api.taskstate import is_terminal, is_to_run
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.gate import pass_pre_start
+from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.rollout import NO_NODE_MAX, roll_back
+from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
+from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.registry.reference import ImageReference
+from swarmlet.store.one_off import one_off_task, override, place
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.util.quantities import format_duration
+
+
+def plan_pre_start(s: PlanContext, plan: Plan) -> None:
+    """Also stops the tasks of steps that are no longer wanted, as after a rollback."""
+    gate = s.service.gate
+    tasks = _step_tasks(s.view, s.service.id)
+    plan.edits.extend(
+        stop(task.id, s.now)
+        for task in tasks
+        if task.id != gate.step_task_id and is_to_run(task.desired_state)
+    )
+    if gate.stage != pb.ROLLOUT_STAGE_PRE_START or s.is_paused:
+        return
+    if gate.step_task_id:
+        _watch(s, s.view.tasks.get(gate.step_task_id), plan)
+    elif (earlier := next((t for t in tasks if not is_terminal(t.status.state)), None)) is None:
+        plan.edits.append(_create(s))
+    elif _is_down_for_long(s, earlier.node_id, plan):
+        plan.edits.append(_fail(s, f"an earlier run {_unknown(s, earlier)}"))
+
+
+def _step_tasks(view: Tables, service_id: str) -> list[pb.Task]:
+    return [task for task in view.tasks.find("one_off", service_id) if task.one_off == pb.ONE_OFF_PRE_START]
+
+
+def _watch(s: PlanContext, task: pb.Task | None, plan: Plan) -> None:
+    if task is None:
+        plan.edits.append(_fail(s, "its task is gone"))
+        return
+    status, limit_ns = task.status, s.service.spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS
+    if task.HasField("running_since"):
+        since, verb = task.running_since, "end"
+    else:
+        # A short limit is not meant for pulling the image.
+        since, verb, limit_ns = task.created_at, "start", max(limit_ns, PRE_START_TIMEOUT_NS)
+    if status.state == pb.TASK_STATE_COMPLETE:
+        plan.edits.append(_succeed(s))
+    elif is_terminal(status.state):
+        late = f"it did not {verb} within {format_duration(limit_ns)}"
+        reason = (status.err or status.message) if is_to_run(task.desired_state) else late
+        plan.edits.append(_fail(s, reason, status.output))
+    elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
+        if _has_passed(s, time_of(task.created_at), NO_NODE_MAX, plan):
+            plan.edits.append(_fail(s, status.err))
+    elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_for_long(s, task.node_id, plan):
+        plan.edits.append(_fail(s, f"it {_unknown(s, task)}"))
+    elif is_to_run(task.desired_state) and _has_passed(s, time_of(since), nanoseconds(limit_ns), plan):
+        # It fails once it has stopped: the agent then reports its output.
+        plan.edits.append(stop(task.id, s.now))
+
+
+def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: Plan) -> bool:
+    if is_over(since + duration, duration, s.now):
+        return True
+    plan.requeue_at(since + duration)
+    return False
+
+
+def _is_down_for_long(s: PlanContext, node_id: str, plan: Plan) -> bool:
+    """A daemon that is back soon reports how the task has ended. That of a removed node is orphaned."""
+    node = s.view.nodes.get(node_id)
+    if node is None or node.status.state != pb.NODE_STATE_DOWN:
+        return False
+    return _has_passed(s, time_of(node.updated_at), NO_NODE_MAX, plan)
+
+
+def _unknown(s: PlanContext, task: pb.Task) -> str:
+    hostname = s.view.hostname(task.node_id)
+    return (
+        f"may still be running on {hostname}, which is down: "
+        f"bring that node back, or remove it with `swarmlet node rm {hostname}`"
+    )
+
+
+def _step_name(service: pb.Service) -> str:
+    count = len(service.spec.pre_start.steps)
+    return f"pre_start step {service.gate.step + 1} of {count}" if count > 1 else "pre_start"
+
+
+@edit
+def _create(tx: Transaction, s: PlanContext) -> None:
+    service = unchanged_service(tx, s.service)
+    if service is None or not all(is_terminal(t.status.state) for t in _step_tasks(tx.view, service.id)):
+        return
+    if refusal := spec_refusal(tx.view.cluster(), service.spec):
+        _fail(s, refusal)(tx)
+        return
+    step = service.spec.pre_start.steps[service.gate.step]
+    task = one_off_task(tx.view, service, pb.ONE_OFF_PRE_START, tx.new_id(), s.now)
+    if step.image:
+        _use_image(task.spec, step.image)
+    override(task.spec.container_spec, step)
+    try:
+        place(tx.view, service, task)
+    except FailedPrecondition as error:
+        _fail(s, error.message)(tx)
+        return
+    tx.create(task)
+    with tx.edit(service) as changed:
+        changed.gate.step_task_id = task.id
+        changed.update_status.message = f"{_step_name(service)} is running"
+
+
+def _use_image(spec: pb.TaskSpec, image: str) -> None:
+    container = spec.container_spec
+    is_same_registry = False
+    with suppress(ValueError):
+        is_same_registry = ImageReference.parse(image).host == ImageReference.parse(container.image).host
+    if not is_same_registry:
+        container.ClearField("pull_auth")
+    container.image, container.user = image, ""
+    del container.command[:], spec.placement.platforms[:]
+
+
+@edit
+def _succeed(tx: Transaction, s: PlanContext) -> None:
+    if (service := unchanged_service(tx, s.service)) is None:
+        return
+    stop(service.gate.step_task_id, s.now)(tx)
+    with tx.edit(service) as changed:
+        changed.gate.step += 1
+        changed.gate.ClearField("step_task_id")
+        if changed.gate.step == len(service.spec.pre_start.steps):
+            changed.update_status.message = IN_PROGRESS
+            pass_pre_start(tx.view, changed, s.now)
+
+
+@edit
+def _fail(tx: Transaction, s: PlanContext, reason: str, output: str = "") -> None:
+    """Pauses the update, or rolls it back; it never continues."""
+    if (service := unchanged_service(tx, s.service)) is None:
+        return
+    message = f"{service.spec.name}: {_step_name(service)} failed: {reason.strip().rstrip('.')}"
+    if s.update_config.failure_action == pb.FAILURE_ACTION_ROLLBACK and service.gate.HasField("stable"):
+        roll_back(s, message)(tx)
+    current = tx.get(pb.Service, service.id)
+    assert current is not None
+    with tx.edit(current) as changed:
+        changed.gate.ClearField("step_task_id")
+        changed.update_status.output = output
+        if changed.update_status.state == pb.UPDATE_STATE_UPDATING:
+            changed.update_status.state = pb.UPDATE_STATE_PAUSED
+            changed.update_status.message = message

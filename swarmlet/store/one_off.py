@@ -1,0 +1,115 @@
+"""One-off tasks: what they take over from their service, and on which node they run.
+
+For both control (`service run`) and the orchestrator (`pre_start`). The scheduler and the agents treat them
+like other tasks, but they are in no slot of their service: see `slot_key` and the index "one_off".
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.taskstate import place_of
+from swarmlet.api.volumes import volume_names
+from swarmlet.store.tables import Tables, data_of
+from swarmlet.store.volumes import claimable_keys, claimed_keys, is_pinned, is_serving, placement_of
+
+
+def one_off_task(
+    view: Tables, service: pb.Service, kind: pb.OneOff.ValueType, task_id: str, now: datetime
+) -> pb.Task:
+    """A NEW task of the service's present spec, with the volumes of its first replica."""
+    is_global = service.spec.mode.WhichOneof("mode") in ("global", "global_job")
+    task = pb.Task(
+        id=task_id,
+        one_off=kind,
+        service_id=service.id,
+        service_name=service.spec.name,
+        service_labels=service.spec.labels,
+        spec=service.spec.task_template,
+        spec_version=service.spec_version,
+        slot=0 if is_global else 1,
+        desired_state=pb.TASK_STATE_COMPLETE,
+    )
+    task.name = f"{service.spec.name}.{place_of(task)}"
+    task.status.message = "created"
+    task.status.timestamp.FromDatetime(now)
+    spec, container = task.spec, task.spec.container_spec
+    spec.restart_policy.CopyFrom(pb.RestartPolicy(condition=pb.RESTART_CONDITION_NONE))
+    container.healthcheck.CopyFrom(pb.HealthConfig(test=["NONE"]))
+    container.hostname = ""
+    container.tty = container.open_stdin = False
+    container.stop_grace_period_ns = STOP_GRACE_PERIOD_NS
+    for attachment in spec.networks:
+        del attachment.aliases[:]
+    # It has to fit beside the replica whose data it needs.
+    spec.resources.reservations.nano_cpus = spec.resources.reservations.memory_bytes = 0
+    spec.placement.max_replicas = 0
+    spec.placement.sticky_volumes = False
+    cluster = view.cluster()
+    if cluster is not None and not spec.log_driver.ByteSize():
+        spec.log_driver.CopyFrom(cluster.spec.task_defaults.log_driver)
+    return task
+
+
+def override(container: pb.ContainerSpec, step: pb.PreStartStep) -> None:
+    """Makes the container run the step's command; its image is left to the caller."""
+    if step.command:
+        container.command[:] = step.command
+    container.args[:] = step.args
+    names = {entry.partition("=")[0] for entry in step.env}
+    container.env[:] = [*(e for e in container.env if e.partition("=")[0] not in names), *step.env]
+    container.dir = step.dir or container.dir
+    container.user = step.user or container.user
+    if step.privileged:
+        container.privileges.privileged = True
+
+
+def place(view: Tables, service: pb.Service, task: pb.Task, node_id: str = "") -> None:
+    """Binds the task to that node, or else to the one with its service's data, if there is any.
+
+    Raises FailedPrecondition if several nodes may have the data.
+    """
+    follows_claims = claimed_keys(view, task) or (
+        claimable_keys(view, task) and is_pinned(view, placement_of(view, task))
+    )
+    if not follows_claims:
+        task.node_id = node_id or _node_with_data(view, service, task)
+    elif node_id:
+        # The scheduler follows the claims, and says so if they lead elsewhere.
+        task.spec.placement.constraints.append(f"node.id=={node_id}")
+
+
+def _node_with_data(view: Tables, service: pb.Service, task: pb.Task) -> str:
+    volumes = volume_names(task)
+    if not volumes and not data_of(task):
+        return ""
+
+    def fits(node: pb.Node | None) -> bool:
+        return node is not None and node_matches(task.spec.placement.constraints, node)
+
+    def is_active(node_id: str) -> bool:
+        node = view.nodes.get(node_id)
+        return node is not None and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+
+    ran = [t for t in view.tasks.find("service", service.id) if t.HasField("running_since")]
+    ran = [t for t in ran if fits(view.nodes.get(t.node_id))]
+    serving = [t for t in ran if is_serving(view, t) and is_active(t.node_id)]
+    # A directory of the host may be on every node, but a volume is waited for.
+    if users := serving or (ran if volumes else []):
+        return max(users, key=lambda t: (t.slot == task.slot, t.running_since.ToNanoseconds())).node_id
+    for name in volumes:
+        holders = [node for node in view.nodes.find("volume", name) if fits(node)]
+        holders.sort(key=lambda n: (n.status.state != pb.NODE_STATE_READY, not is_active(n.id), n.id))
+        # Several replicas have a volume each, and any of these will do.
+        if len(holders) > 1 and task.slot and service.spec.mode.replicated.replicas <= 1:
+            hostnames = ", ".join(sorted(view.hostname(node.id) for node in holders))
+            raise FailedPrecondition(
+                f'its volume {name} is on {hostnames}: choose one with "swarmlet volume claim {name} NODE"'
+            )
+        if holders:
+            return holders[0].id
+    return ""

@@ -1,0 +1,102 @@
+"""What control refuses of canaries, pre_start and one-off tasks, and where such a task goes."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.features import DEPLOYMENTS_LEVEL
+from swarmlet.manager.scheduler.filters import Pipeline
+from swarmlet.manager.scheduler.node_set import NodeInfo
+from swarmlet.store.one_off import one_off_task, place
+from tests.builders import NOW, a_node, a_secret, a_service, a_task
+from tests.unit.control.fakes import a_spec, created
+from tests.unit.control.volumes import a_database, a_host, desk_with
+
+MIGRATE = {"steps": [{"args": ["migrate"]}]}
+
+
+async def run(desk, **fields):
+    async def requests():
+        yield pb.RunTaskRequest(**fields)
+
+    return [output async for output in desk.control.run_task(requests())]
+
+
+def placed(desk, service, node_id=""):
+    task = one_off_task(desk.store.view, service, pb.ONE_OFF_RUN, "once", NOW)
+    place(desk.store.view, service, task, node_id)
+    return task
+
+
+@pytest.mark.parametrize("fields", [{"canary": {"tasks": 1}}, {"pre_start": MIGRATE}])
+async def test_gates_wait_for_their_feature_level(fields):
+    with pytest.raises(FailedPrecondition, match="needs feature level 3"):
+        await created(desk_with(level=2), a_spec(**fields))
+
+
+async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_knows_them():
+    web = a_service("web")
+    desk = desk_with(web, level=2)
+    old = a_node("old")
+    old.description.feature_level = 2
+
+    with pytest.raises(FailedPrecondition, match="needs feature level 3"):
+        await run(desk, reference="web")
+    assert "too old" in Pipeline(placed(desk, web)).obstacle(NodeInfo(old, []))
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"canary": {"wait_ns": 1}}, "needs update-canary"),
+        ({"canary": {"tasks": 1, "wait_ns": -1}}, "between 0 and 365 days"),
+        ({"pre_start": {"timeout_ns": 1}}, "needs a pre_start step"),
+        ({"pre_start": {"steps": [{"user": "root"}]}}, "step 1 needs a command or an image"),
+        ({"pre_start": {"steps": [{"image": "Not An Image"}]}}, "not a valid repository"),
+        ({"pre_start": {"steps": [{"args": ["a"]}] * 33}}, "at most 32 steps"),
+        ({"pre_start": MIGRATE, "mode": {"global_job": {}}}, "jobs have no rollouts"),
+    ],
+)
+async def test_gates_that_cannot_be_carried_out_are_refused(fields, reason):
+    with pytest.raises(InvalidArgument, match=reason):
+        await created(desk_with(level=DEPLOYMENTS_LEVEL), a_spec(**fields))
+
+
+async def test_one_off_tasks_get_no_privileges_that_the_cluster_does_not_allow():
+    desk = desk_with(a_service("db"), level=DEPLOYMENTS_LEVEL)
+
+    with pytest.raises(FailedPrecondition, match="does not allow"):
+        await created(desk, a_spec(pre_start={"steps": [{"args": ["a"], "privileged": True}]}))
+    with pytest.raises(FailedPrecondition, match="does not allow"):
+        await run(desk, reference="db", spec=pb.ExecSpec(privileged=True))
+
+
+async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials():
+    secret, web = a_secret("key"), a_service("web")
+    web.previous_spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
+    web.gate.stable.spec.container_spec.pull_auth = b"password"
+    desk = desk_with(secret, web, level=DEPLOYMENTS_LEVEL)
+
+    with pytest.raises(InvalidArgument, match="in use by the following service: web"):
+        await desk.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
+    shown = await desk.control.get_service(pb.GetServiceRequest(reference="web"))
+    assert b"password" not in shown.SerializeToString()
+
+
+def test_a_one_off_task_goes_to_the_running_task_or_else_to_the_volume():
+    database = a_database()
+    running = a_task(database, slot=1, node_id="b")
+    running.running_since.FromDatetime(NOW)
+
+    assert placed(desk_with(database, running), database).node_id == "b"
+    assert placed(desk_with(database), database).node_id == "a"
+    with pytest.raises(FailedPrecondition, match="its volume data is on a, c"):
+        placed(desk_with(database, a_host("c", "data")), database)
+
+
+def test_a_one_off_task_of_a_pinned_volume_is_left_to_the_claim():
+    database = a_database(pin_volumes=True)
+
+    task = placed(desk_with(database), database, "b")
+
+    assert (task.node_id, list(task.spec.placement.constraints)) == ("", ["node.id==b"])
