@@ -68,13 +68,15 @@ class Agent:
         on_session: Callable[[pb.SessionInfo], None] | None = None,
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
+        describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
         `on_session` is called with the node object and the managers whenever they change. `tls_info` returns
         what to report of the node's certificate, `guests` the containers on the cluster's networks that do
-        not belong to a task; call `describe_again` when either changes. Without `tables` the endpoint table
-        is not saved. The caller closes `runtime`, `link` and `network`.
+        not belong to a task; `describe_network` adds the rest of the network's part to a description. Call
+        `describe_again` when any of them changes. Without `tables` the endpoint table is not saved. The
+        caller closes `runtime`, `link` and `network`.
         """
         self._node_id = node_id
         self._runtime = runtime
@@ -89,6 +91,7 @@ class Agent:
         self._on_session = on_session
         self._tls_info = tls_info
         self._guests = standalone_containers
+        self._describe_network = describe_network
         self._reporter = Reporter()
         self._worker = Worker(
             runtime=runtime,
@@ -413,6 +416,7 @@ class Agent:
         if self._guests is not None:
             del description.guests[:]
             description.guests.extend(await self._guests())
+        self._describe_network(description)
         description.swarmlet_version = __version__
         description.feature_level = FEATURE_LEVEL
         if self._departure is not None:

@@ -31,6 +31,10 @@ ENCRYPTED_DATA_PATH_PORT = 4793
 """UDP. Packets of encrypted networks have one of their own, and only inside of ESP."""
 WITHOUT_ENCRYPTION = "overlay encryption is not to be had on this node"
 UNENCRYPTED_TASKS = f"{WITHOUT_ENCRYPTION}: its tasks are not on overlay networks in the kernel"
+DATA_PATH_IGNORED = (
+    "--data-path-addr has no effect while a manager of an older version leads, and the packets of containers "
+    "go to this node's main address: upgrade all managers"
+)
 MTU_OPTION = "com.docker.network.driver.mtu"
 """For overlays, as in Docker: the MTU of the path between nodes, not that of containers."""
 IPV4_MTU_MIN = 68
@@ -116,6 +120,17 @@ def is_attached(node: pb.Node) -> bool:
     """Whether the cluster's networks are in the node's kernel."""
     engine = node.description.engine
     return engine.runtime == ATTACHED_RUNTIME and not engine.without_overlays
+
+
+def data_path_address(node: pb.Node) -> str:
+    """Where the node takes the packets of containers; empty while its interface for that has no address."""
+    description = node.description
+    return description.data_path.addr if description.HasField("data_path") else node.status.addr
+
+
+def data_path_text(path: pb.DataPath) -> str:
+    """Empty for a node without one."""
+    return f"{path.addr or 'no address'} ({path.interface})" if path.interface else path.addr
 
 
 def takes_standalone_containers(network: pb.Network) -> bool:

@@ -80,6 +80,7 @@ class CertificateAuthority:
             manager_addresses=[manager.address for manager in self.managers()],
             cluster_id=cluster.id,
             observed_address=address,
+            feature_level=cluster.feature_level,
             trusted_roots_pem=rotation.trusted_roots_pem(cluster.root_ca),
             manager_lock=_manager_lock(cluster, role),
         )

@@ -65,13 +65,13 @@ async def unlock_key(request: web.Request) -> web.Response:
 
 async def init(request: web.Request) -> web.Response:
     given = await json_of(request)
-    _check_addresses(given)
     spec = _cluster_spec(given.get("Spec") or {})
     plan = from_docker(
         pb.Cluster, {key: given.get(key) for key in ("DefaultAddrPool", "SubnetSize", "DataPathPort")}
     )
     requested = pb.SwarmInitRequest(
         advertise_addr=_text(given, "AdvertiseAddr"),
+        data_path_addr=_data_path_address(given),
         listen_addr=_listen_address(given),
         availability=_availability(given) if given.get("Availability") else None,
         force_new_cluster=given.get("ForceNewCluster") is True,
@@ -126,7 +126,6 @@ def _cluster_spec(given: object) -> pb.ClusterSpec:
 async def join(request: web.Request) -> web.Response:
     """Joins through the first manager that answers."""
     given = await json_of(request)
-    _check_addresses(given)
     managers = given.get("RemoteAddrs")
     if not isinstance(managers, list) or not managers or not all(isinstance(each, str) for each in managers):
         raise InvalidArgument("at least 1 RemoteAddr is required to join")
@@ -134,6 +133,7 @@ async def join(request: web.Request) -> web.Response:
         token=_text(given, "JoinToken"),
         listen_addr=_listen_address(given),
         advertise_addr=_text(given, "AdvertiseAddr"),
+        data_path_addr=_data_path_address(given),
         availability=_availability(given),
     )
     node = node_of(request)
@@ -171,12 +171,10 @@ def _listen_address(given: dict[str, Any]) -> str:
     return "" if address in ("0.0.0.0", f"0.0.0.0:{DEFAULT_PORT}") else address
 
 
-def _check_addresses(given: dict[str, Any]) -> None:
-    apart = _text(given, "DataPathAddr")
-    if apart and apart != host_of(_text(given, "AdvertiseAddr")):
-        raise InvalidArgument(
-            "--data-path-addr is not implemented by swarmlet: containers use the node's main address"
-        )
+def _data_path_address(given: dict[str, Any]) -> str:
+    """Empty for the advertised address, which some clients repeat here."""
+    address, advertised = _text(given, "DataPathAddr"), _text(given, "AdvertiseAddr")
+    return "" if address and address == host_of(advertised) else address
 
 
 def _availability(given: dict[str, Any]) -> pb.NodeAvailability.ValueType:

@@ -20,7 +20,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.networks import ENGINE_DRIVER
+from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
@@ -29,6 +29,7 @@ from swarmlet.network.ingress.ipv6_returns import has_ipv6
 from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
+from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.plugin.driver import OverlayDriver
@@ -40,7 +41,7 @@ from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Balancer
-from swarmlet.util.task_set import cancel
+from swarmlet.util.task_set import TaskSet
 
 __all__ = [
     "ContainerDialer",
@@ -52,6 +53,7 @@ __all__ = [
 ]
 
 REPAIR_SECONDS = 5.0
+DATA_PATH_SECONDS = 1.0
 UNTOLD = "no manager has told this node of its networks yet"
 
 log = structlog.get_logger(__name__)
@@ -77,13 +79,17 @@ class KernelDataplane:
         without_encryption: str = "",
         balances_ipv6: bool = True,
         standalone_changed: Callable[[], None] = lambda: None,
+        data_path: str = "",
     ) -> None:
-        """`address`: of this node, for VXLAN packets. `state`: a file of its own. `ports` publishes what the
-        kernel does not. `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt,
-        empty if it can. `balances_ipv6`: whether the balancers take IPv6 services."""
+        """`address`: of this node; also for VXLAN packets, unless `data_path` names an address or interface.
+        `state`: a file of its own, beside which it keeps others. `ports` publishes what the kernel does not.
+        `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt, empty if it can.
+        `balances_ipv6`: whether the balancers take IPv6 services."""
         self._node_id = node_id
         self._address = address
         self._rng = rng
+        self._changed = standalone_changed
+        self.data_path = DataPath(data_path, state.with_name("data-path.json")) if data_path else None
         self._overlays = overlays = overlays or Overlays(node_id)
         self._ports = PublishedPorts(node_id, overlays.attach, ports)
         self._attachments = attachments = Attachments(state)
@@ -103,12 +109,13 @@ class KernelDataplane:
             address=address,
             without_encryption=without_encryption,
             balances_ipv6=balances_ipv6,
+            data_path=self.data_path,
         )
         self.driver = OverlayDriver(
             attachments, overlays, self._sandboxes, self._reconciler, standalone_changed
         )
         self._plugin = DockerPlugin(self.driver, name=ENGINE_DRIVER, directory=plugins)
-        self._repairing: asyncio.Task[None] | None = None
+        self._background = TaskSet()
         self.repaired = self._reconciler.repaired
         """What other programs had changed in the kernel since the start, by kind: the kinds of
         `network.overlay_spec.Repairs` and `Sandbox.sync`, `interface` and `published_port`."""
@@ -123,6 +130,8 @@ class KernelDataplane:
         as it is. `balancer`: the back end for published ports.
         """
         await asyncio.to_thread(self._attachments.load)
+        if self.data_path is not None:
+            await asyncio.to_thread(self.data_path.refresh)
         if remembered is not None:
             await self._reconciler.remember(remembered)
         await self._sandboxes.read_nameservers()
@@ -138,7 +147,9 @@ class KernelDataplane:
                 self._sandboxes.enter(joined)
         if remembered is not None:
             await self._ports.resume(remembered)
-        self._repairing = asyncio.create_task(self._keep_repaired())
+        self._background.begin(self._keep_repaired())
+        if self.data_path is not None:
+            self._background.begin(self._follow(self.data_path))
 
     async def apply(self, table: EndpointTable) -> None:
         """As `ServiceProxy.apply`."""
@@ -160,6 +171,11 @@ class KernelDataplane:
             if each.is_guest
         ]
 
+    def describe(self, description: pb.NodeDescription) -> None:
+        """Adds what the managers need to know besides the `guests`."""
+        if self.data_path is not None:
+            description.data_path.CopyFrom(self.data_path.described())
+
     def task_addresses(self) -> set[tuple[str, str]]:
         """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
         tasks = (each for each in self._attachments.all() if each.sandbox and not each.is_guest)
@@ -177,8 +193,17 @@ class KernelDataplane:
         return {**await self._sandboxes.traffic(), **await self._ports.traffic(table)}
 
     def errors(self) -> Sequence[str]:
-        error = self._reconciler.error
-        return [*([error] if error else []), *self._ports.errors()]
+        own = filter(None, [self._reconciler.error, self.data_path_error()])
+        return [*own, *self._ports.errors()]
+
+    def data_path_error(self) -> str:
+        """Why the packets of containers do not take the data path; empty if they do, or there is none."""
+        path, table = self.data_path, self._reconciler.table
+        if path is None:
+            return ""
+        known = None if table is None else table.nodes.get(self._node_id)
+        is_ignored = known is not None and known.address == str(self._address) != str(path.address)
+        return path.error or (DATA_PATH_IGNORED if is_ignored else "")
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Reports what is wrong, for a manager. Takes some seconds."""
@@ -204,7 +229,7 @@ class KernelDataplane:
             report = await diagnose(
                 examination,
                 node_id=self._node_id,
-                address=self._address,
+                address=self._reconciler.address,
                 table=table,
                 faults=faults,
                 containers=[
@@ -223,7 +248,7 @@ class KernelDataplane:
 
     async def rest(self) -> None:
         """Stops the repairs: from here on, changes are made by a successor."""
-        await cancel(self._repairing)
+        await self._background.cancel()
 
     async def close(self) -> None:
         await self.rest()
@@ -231,6 +256,16 @@ class KernelDataplane:
         await self._sandboxes.close()
         await self._overlays.close()
         await self._ports.close()
+
+    async def _follow(self, path: DataPath) -> None:
+        while True:
+            await asyncio.sleep(DATA_PATH_SECONDS)
+            try:
+                if await asyncio.to_thread(path.refresh):
+                    self._changed()
+                    await self._reconciler.sync(verify=True)
+            except (SwarmletError, OSError) as error:
+                log.warning("cannot follow the data path, trying again soon", error=str(error))
 
     async def _keep_repaired(self) -> None:
         while True:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address
+from pathlib import Path
 
 import structlog
 
@@ -17,9 +18,13 @@ from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.dns.names import NameTable
+from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, ways_back
+from swarmlet.network.netlink.namespaces import is_sandbox
+from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
+from swarmlet.network.overlay.mtu import set_mtus
 from swarmlet.network.overlay.overlays import Overlays
-from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec
+from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec, mac_of
 from swarmlet.network.reattach import plug_in_again
 from swarmlet.network.sandboxes import Sandboxes, Synced
 from swarmlet.network.table import EndpointTable
@@ -42,6 +47,7 @@ class Reconciler:
         address: IPv4Address,
         without_encryption: str,
         balances_ipv6: bool,
+        data_path: DataPath | None = None,
     ) -> None:
         self.repaired: Counter[str] = Counter()
         self.sync_seconds = Histogram()
@@ -59,11 +65,19 @@ class Reconciler:
         self._sandboxes = sandboxes
         self._node_id = node_id
         self._address = address
+        self._data_path = data_path
+        self._mtus: dict[Path, dict[str, int]] = {}
+        """The MTUs that interfaces were given to match the data path, by namespace and MAC address."""
         self._reader = Reader(without_ipv6=not balances_ipv6)
         self._taken_up: EndpointTable | None = None
         """The table that the kernel matches, as far as is known."""
         self._table_synced = asyncio.Event()
         self._syncing = asyncio.Lock()
+
+    @property
+    def address(self) -> IPv4Address:
+        """The node's own for VXLAN packets."""
+        return self._address if self._data_path is None else self._data_path.address or NO_ADDRESS
 
     async def remember(self, table: EndpointTable) -> None:
         """Answers names from a predecessor's last table until there is a newer one."""
@@ -165,10 +179,29 @@ class Reconciler:
     async def _sync_overlays(
         self, specs: Sequence[OverlaySpec], keys: EncryptionKeys | None, *, verify: bool
     ) -> None:
-        repairs = await self._overlays.sync(specs, underlay=self._address, keys=keys, verify=verify)
+        if self._data_path is not None:
+            self._overlays.use_data_path(self._data_path.source, self._data_path.mtu)
+        repairs = await self._overlays.sync(specs, underlay=self.address, keys=keys, verify=verify)
         self.repaired.update(repairs.drift)
         again = await plug_in_again(self._overlays.attach, repairs.lost, self._attachments.all())
         self.repaired.update({"interface": again} if again else {})
+        if self._data_path is not None and verify:
+            await self._follow_mtu(specs)
+
+    async def _follow_mtu(self, specs: Sequence[OverlaySpec]) -> None:
+        """Containers may be older than the data path, or than its present MTU."""
+        mtus = {spec.network_id: await self._overlays.mtu(spec) for spec in specs}
+        ends = [(Path(e.sandbox), e.network_id, e.ip) for e in self._attachments.all() if e.sandbox]
+        if self.table is not None and (place := own_place(self.table, self._node_id)) is not None:
+            ends.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip))
+        desired: dict[Path, dict[str, int]] = {}
+        for sandbox, network_id, address in ends:
+            if network_id in mtus and is_sandbox(sandbox):
+                desired.setdefault(sandbox, {})[mac_of(address)] = mtus[network_id]
+        for sandbox, of_sandbox in desired.items():
+            if self._mtus.get(sandbox) != of_sandbox:
+                await asyncio.to_thread(set_mtus, sandbox, of_sandbox)
+        self._mtus = desired
 
     def _report(self, error: str) -> None:
         if error and error != self.error:

@@ -31,10 +31,11 @@ log = structlog.get_logger(__name__)
 
 def save_if_moved(state: StateDir, before: Membership, now: Membership) -> Membership:
     """Returns `now` as saved. The node's agent and manager report a new address to the other nodes."""
-    if now != before:
+    if now.advertise_addr != before.advertise_addr:
         log.warning("this node has a new address", before=before.advertise_addr, now=now.advertise_addr)
         # At once: the daemon may be stopped, and the address lost, before the next check.
         now = replace(now, was_local=is_here(host_of(now.advertise_addr)))
+    if now != before:
         state.save_membership(now)
     return now
 

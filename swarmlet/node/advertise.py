@@ -1,17 +1,24 @@
-"""Chooses the address that this node advertises to others."""
+"""Chooses the address that this node advertises to others, and the one for the packets of containers."""
 
 from __future__ import annotations
 
 import ipaddress
+import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
+from swarmlet.api.networks import DATA_PATH_IGNORED
+from swarmlet.ca.identity import Identity
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
 from swarmlet.transport.addresses import is_unspecified, join_address, split_address
+
+_INTERFACE = re.compile(r"(?![0-9.]+$)[A-Za-z0-9_.@-]{1,15}")
 
 
 def advertise_address(requested: str, listen_addr: str) -> str:
@@ -58,6 +65,61 @@ def requested_listen_address(requested: str, config: DaemonConfig) -> str:
     return join_address(host, port)
 
 
+def check_data_path(requested: str, *, may_appear: bool = False) -> None:
+    """Raises InvalidArgument unless a --data-path-addr is empty, an IPv4 address, or an interface with one.
+
+    With `may_appear`, the interface need not exist yet.
+    """
+    try:
+        address = ipaddress.ip_address(requested)
+    except ValueError:
+        if not requested or (may_appear and _INTERFACE.fullmatch(requested)):
+            return
+        usable = {name for name, ip in _ipv4_addresses() if not ipaddress.IPv4Address(ip).is_loopback}
+        names = sorted(filter(_INTERFACE.fullmatch, usable))
+        if requested in names:
+            return
+        raise InvalidArgument(
+            "data path address must be a non-zero IP address or network interface (without a port number): "
+            f'"{requested}" is not among the interfaces with an IPv4 address ({", ".join(names)})'
+        ) from None
+    if address.version != 4 or address.is_unspecified or address.is_loopback or address.is_multicast:
+        raise InvalidArgument(
+            f"data path address must be a non-zero IPv4 address that other nodes reach, not {requested}"
+        )
+
+
+def new_membership(
+    identity: Identity,
+    address: str,
+    managers: Sequence[str],
+    config: DaemonConfig,
+    request: pb.SwarmInitRequest | pb.SwarmJoinRequest,
+    listen: str,
+) -> Membership:
+    """With the addresses that the request has chosen instead of the daemon's."""
+    beside = config.advertise_addr if request.advertise_addr else None
+    membership = Membership(identity.node_id, identity.cluster_id, address, tuple(managers), beside)
+    if listen != config.listen_addr:
+        membership = replace(membership, listen_addr=listen, listen_beside=config.listen_addr)
+    return with_data_path(membership, request.data_path_addr, config)
+
+
+def with_data_path(membership: Membership, requested: str, config: DaemonConfig) -> Membership:
+    """A data path that a command has named is kept until the daemon is given another --data-path-addr."""
+    if requested:
+        return replace(membership, data_path_addr=requested, data_path_beside=config.data_path_addr)
+    if membership.data_path_addr and membership.data_path_beside != config.data_path_addr:
+        return replace(membership, data_path_addr="", data_path_beside="")
+    return membership
+
+
+def data_path_warnings(membership: Membership, config: DaemonConfig, feature_level: int) -> list[str]:
+    """For a node that has joined a swarm of that level."""
+    has_data_path = membership.data_path_addr or config.data_path_addr
+    return [DATA_PATH_IGNORED] if has_data_path and feature_level < NETWORK_OPTIONS_LEVEL else []
+
+
 def listen_address(membership: Membership, config: DaemonConfig) -> str:
     """Where this node listens while it is a manager."""
     is_chosen = membership.listen_addr and membership.listen_beside == config.listen_addr
@@ -95,6 +157,7 @@ def at_its_address(membership: Membership, config: DaemonConfig) -> Membership:
     without flags the address stays as it was. Raises InvalidArgument for a flag that is not an
     address.
     """
+    membership = with_data_path(membership, "", config)
     if membership.chosen_beside == config.advertise_addr:
         return membership
     try:

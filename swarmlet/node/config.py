@@ -35,6 +35,8 @@ class DaemonConfig:
     """IP:PORT of the mutual-TLS listener; joining nodes use the next port."""
     advertise_addr: str = ""
     """How other nodes reach this one: IP, IP:PORT or an interface name; empty: chosen at init or join."""
+    data_path_addr: str = ""
+    """IPv4 address or interface for the packets of containers; empty: the advertised address."""
     runtime: str = "auto"
     balancer: str = "auto"
     """For service addresses and published ports: "ipvs", "nftables", or "auto" for the first that works."""

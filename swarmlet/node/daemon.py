@@ -30,16 +30,8 @@ from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
-from swarmlet.node import eventloop, manager_loader
+from swarmlet.node import advertise, eventloop, manager_loader
 from swarmlet.node.address_watch import save_if_moved, watch_address
-from swarmlet.node.advertise import (
-    advertise_address,
-    at_its_address,
-    listen_address,
-    moved_to,
-    nobody_there,
-    requested_listen_address,
-)
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import containers_left_warning
 from swarmlet.node.engine_api import serve_docker_clients
@@ -148,6 +140,7 @@ class Daemon:
         or OSError; the node then stays in its swarm, and the next start tries again.
         """
         await require_balancer(self._config)
+        advertise.check_data_path(self._config.data_path_addr, may_appear=True)
         self._state.note_version()
         # First, since tasks may mount them.
         await asyncio.to_thread(lambda: self._listeners.open(keep=bool(self.engine_url)))
@@ -241,13 +234,14 @@ class Daemon:
 
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         """Creates a new swarm with this node as its first manager."""
+        advertise.check_data_path(request.data_path_addr)
         if request.force_new_cluster:
             return await self._changing.see_through(self._make_alone(request))
         async with self._outside_a_swarm():
             await manager_loader.load()
             from swarmlet.node import swarm_init
 
-            listen = requested_listen_address(request.listen_addr, self._config)
+            listen = advertise.requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
             choice = await decide(self._config)
             root = swarm_init.root_for(request, self._config, self._now())
@@ -259,7 +253,7 @@ class Daemon:
                 self._now(),
                 self._rng,
             )
-            membership = self._membership(identity, address, (address,), request.advertise_addr, listen)
+            membership = advertise.new_membership(identity, address, [address], self._config, request, listen)
             lock = pb.ManagerLock()
             if request.auto_lock:
                 lock.unlock_key = unlockkey.generate(random.SystemRandom())
@@ -271,15 +265,16 @@ class Daemon:
                 await swarm_init.found_cluster(swarm, root, request, lock, self._config)
                 response = await swarm_init.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
-                response.warnings.append(nobody_there(address))
+                response.warnings.append(advertise.nobody_there(address))
             response.runtime_note = sentence(choice)
             return response
 
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
         """Joins an existing swarm in the role that the token gives."""
+        advertise.check_data_path(request.data_path_addr)
         async with self._outside_a_swarm():
             choice = await decide(self._config)
-            listen = requested_listen_address(request.listen_addr, self._config)
+            listen = advertise.requested_listen_address(request.listen_addr, self._config)
             try:
                 advertised = self._advertise(request.advertise_addr, listen)
             except SwarmletError:
@@ -296,8 +291,8 @@ class Daemon:
             )
             _, port = split_address(listen)
             address = advertised or f"{response.observed_address}:{port}"
-            managers = tuple(response.manager_addresses)
-            membership = self._membership(identity, address, managers, request.advertise_addr, listen)
+            managers = response.manager_addresses
+            membership = advertise.new_membership(identity, address, managers, self._config, request, listen)
             async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
                 swarm = await self._enter(identity, membership, keystore)
             # Saved by now: once the others count this manager's vote, they may need it for their majority,
@@ -311,8 +306,9 @@ class Daemon:
                     await swarm.leave_group()
                     await self._abandon()
                     raise
+            warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
             return pb.SwarmJoinResponse(
-                node_id=identity.node_id, role=identity.role, runtime_note=sentence(choice)
+                node_id=identity.node_id, role=identity.role, runtime_note=sentence(choice), warnings=warnings
             )
 
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse:
@@ -373,7 +369,7 @@ class Daemon:
             from swarmlet.node.backup import recovery
 
             before = swarm.membership
-            advertise_addr, listen = request.advertise_addr, listen_address(before, self._config)
+            advertise_addr, listen = request.advertise_addr, advertise.listen_address(before, self._config)
             address = self._advertise(advertise_addr, listen) if advertise_addr else before.advertise_addr
             # Before the other managers lose their votes.
             swarm_init.check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
@@ -383,6 +379,7 @@ class Daemon:
             membership = replace(before, advertise_addr=address, managers=(address,))
             if advertise_addr:
                 membership = replace(membership, chosen_beside=self._config.advertise_addr, was_local=False)
+            membership = advertise.with_data_path(membership, request.data_path_addr, self._config)
             self._state.save_membership(membership)
             await self._pause()
             try:
@@ -446,7 +443,8 @@ class Daemon:
             identity = await asyncio.to_thread(
                 swarm_init.first_manager, root, cluster.id, expiry_ns, now, rng
             )
-            membership = self._membership(identity, address, (address,), first.advertise_addr, listen)
+            chosen = pb.SwarmInitRequest(advertise_addr=first.advertise_addr)
+            membership = advertise.new_membership(identity, address, [address], self._config, chosen, listen)
             lock = pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)
             async with self._new_keystore(choice, identity, lock) as keystore:
                 await asyncio.to_thread(
@@ -498,7 +496,9 @@ class Daemon:
             from swarmlet.node.backup.repair import check_has_log
 
             check_has_log(self._state, membership)
-        membership = save_if_moved(self._state, membership, at_its_address(membership, self._config))
+        membership = save_if_moved(
+            self._state, membership, advertise.at_its_address(membership, self._config)
+        )
         await self._enter(identity, membership, keystore)
 
     async def _move(self, swarm: SwarmNode, address: str) -> None:
@@ -506,7 +506,9 @@ class Daemon:
         async with self._busy:
             if self.swarm is swarm:
                 await self._pause()
-                moved = save_if_moved(self._state, swarm.membership, moved_to(swarm.membership, address))
+                moved = save_if_moved(
+                    self._state, swarm.membership, advertise.moved_to(swarm.membership, address)
+                )
                 await self._enter(swarm.identity, moved, swarm.keystore)
 
     @contextlib.asynccontextmanager
@@ -571,15 +573,6 @@ class Daemon:
         self.swarm = swarm
         return swarm
 
-    def _membership(
-        self, identity: Identity, address: str, managers: tuple[str, ...], requested: str, listen: str
-    ) -> Membership:
-        beside = self._config.advertise_addr if requested else None
-        membership = Membership(identity.node_id, identity.cluster_id, address, managers, beside)
-        if listen == self._config.listen_addr:
-            return membership
-        return replace(membership, listen_addr=listen, listen_beside=self._config.listen_addr)
-
     async def _abandon(self) -> None:
         await self._pause()
         self._state.forget_swarm()
@@ -591,4 +584,4 @@ class Daemon:
             await swarm.stop()
 
     def _advertise(self, requested: str, listen: str) -> str:
-        return advertise_address(requested or self._config.advertise_addr, listen)
+        return advertise.advertise_address(requested or self._config.advertise_addr, listen)

@@ -92,6 +92,7 @@ def network_of(
         node_id=membership.node_id,
         listen_address=split_address(config.listen_addr)[0],
         node_address=split_address(membership.advertise_addr)[0],
+        data_path=membership.data_path_addr or config.data_path_addr,
         state=attachments,
         remembered=remembered_tables(state).load,
         dns_fallback=DnsFallback(attachments, state.worker / _ENDPOINTS),
@@ -129,7 +130,9 @@ class NodeNetwork:
     listen_address: str
     """As for `TaskPorts`."""
     node_address: str
-    """As for `TaskPorts`; also the address for VXLAN."""
+    """As for `TaskPorts`; also the address for VXLAN, unless there is a `data_path`."""
+    data_path: str = ""
+    """An IPv4 address, or an interface."""
     state: Path
     """A file of its own, which `dns_fallback` reads."""
     remembered: Callable[[], EndpointTable | None]
@@ -201,6 +204,20 @@ class NodeNetwork:
         if self._plane is None or self._standalone_networks is None:
             return []
         return await self._standalone_networks.named(self._plane.guests())
+
+    def describe(self, description: pb.NodeDescription) -> None:
+        """Adds what the managers need to know besides the `guests`."""
+        if self._plane is not None:
+            self._plane.describe(description)
+
+    def tell(self, response: pb.SwarmInfoResponse) -> None:
+        """Adds the network's part to the node's information about itself."""
+        response.without_overlays = self.without_overlays
+        response.balancer = self.balancer
+        response.network_repairs.update(self.repairs())
+        if self._plane is not None and self._plane.data_path is not None:
+            response.data_path.CopyFrom(self._plane.data_path.described())
+            response.warnings.extend(filter(None, [self._plane.data_path_error()]))
 
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
@@ -275,12 +292,13 @@ class NodeNetwork:
 
     async def _try_kernel(self) -> str:
         """Sets up overlay networks in the kernel; returns the reason if that fails, else ""."""
-        address = self._own_address()
+        # Beside a data path, it only serves to probe published ports.
+        address = self._own_address() or IPv4Address("127.0.0.1")
         if self.runtime.name != "docker":
             return "tasks run as processes, not as containers of a Docker Engine"
         if os.geteuid() != 0:
             return "the daemon does not run as root"
-        if address is None or address.is_loopback:
+        if address.is_loopback and not self.data_path:
             return f"the node's address {self.node_address} is not an IPv4 address that others reach"
         # Imported here, because other nodes do not need it, and in a thread, because it would hold up the
         # loop.
@@ -304,6 +322,7 @@ class NodeNetwork:
                 without_encryption=self.without_encryption,
                 standalone_changed=self._engine_called,
                 balances_ipv6=balances_ipv6,
+                data_path=self.data_path,
             )
             remembered = await asyncio.to_thread(self.remembered)
             await plane.start(remembered, balancer=self.desired_balancer)

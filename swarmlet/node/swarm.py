@@ -127,6 +127,7 @@ class SwarmNode:
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
             standalone_containers=self.network.guests,
+            describe_network=self.network.describe,
             now=now,
             rng=rng,
         )
@@ -182,9 +183,7 @@ class SwarmNode:
         response.cluster_id = self.identity.cluster_id
         response.node_addr = split_address(self.membership.advertise_addr)[0]
         response.session_transport = self._link.transport if self.is_connected else ""
-        response.without_overlays = self.network.without_overlays
-        response.balancer = self.network.balancer
-        response.network_repairs.update(self.network.repairs())
+        self.network.tell(response)
         if self.agent.why_not_ready:
             response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
         if self.manager is not None:

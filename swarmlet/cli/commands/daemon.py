@@ -86,6 +86,12 @@ def _parse_restart_grace(text: str) -> timedelta:
     "--advertise-addr", default="", metavar="ip[:port]", help="Address at which other nodes reach this one"
 )
 @click.option(
+    "--data-path-addr",
+    default="",
+    metavar="ip|interface",
+    help="Address or interface for the packets of containers (default: the advertised address)",
+)
+@click.option(
     "--runtime",
     type=click.Choice(["auto", "docker", "process"]),
     default="auto",

@@ -39,6 +39,12 @@ template_flag = click.option("-f", "--format", "template", metavar="string", hel
 advertise_flag = click.option(
     "--advertise-addr", metavar="string", help='Advertised address (format: "<ip|interface>[:port]")'
 )
+data_path_flag = click.option(
+    "--data-path-addr",
+    default="",
+    metavar="string",
+    help='Address or interface to use for data path traffic (format: "<ip|interface>")',
+)
 ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
 detach_flag = BoolFlag.option(
     "-d", "--detach", help="Exit immediately instead of waiting for the service to converge"

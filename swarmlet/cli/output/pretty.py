@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.networks import data_path_text
 from swarmlet.api.routes.spec import route_text
 from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
@@ -324,6 +325,7 @@ def _node(node: pb.Node) -> str:
         *_filled((" Message:              \t", pretty_word(node.status.message))),
         " Availability:         \t" + pretty_word(word_of(pb.NodeAvailability, node.spec.availability)),
         *_filled((" Address:\t\t", node.status.addr)),
+        *_filled((" Data Path:\t\t", data_path_text(description.data_path))),
         *_manager_status(node),
         "Platform:",
         f" Operating System:\t{description.platform.os}",

@@ -48,6 +48,7 @@ def find_faults(
             continue
         found += _of_node(of)
         found += _clock(of)
+        found += _beside_data_path(after, of)
         found += _kernel(after, of)
         if not of.report.without_overlays:
             found += _unattached(before, after, desired, of)
@@ -101,6 +102,26 @@ def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
             node_id=of.node_id,
             text=f"{report.probes_left_out} more pairs of containers were not tested: too many",
             advice="name a single network to test more of its pairs",
+        )
+
+
+def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    """Nodes to which this one's route does not leave by the interface of its data path."""
+    interface = of.report.underlay_interface
+    if not interface or not facts.nodes[of.node_id].description.HasField("data_path"):
+        return
+    others = sorted(
+        f"{facts.hostname(probe.node_id)} ({probe.address}, by {probe.interface})"
+        for probe in of.report.nodes
+        if probe.interface not in ("", interface)
+    )
+    if others:
+        yield pb.NetworkFinding(
+            kind="data-path",
+            node_id=of.node_id,
+            text=f"packets to {few(others)} do not leave by the data path interface {interface}",
+            advice="give those nodes a --data-path-addr on that network, after an upgrade if their version "
+            f"lacks the flag; or route their addresses through {interface}",
         )
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from swarmlet.api import pb, taskstate
+from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.port_targets import routed_ports
 from swarmlet.control.base import in_turns
 from swarmlet.store.tables import Tables
@@ -100,8 +100,9 @@ class NetworkState:
         return node.description.hostname or node_id if node is not None else node_id
 
     def address(self, node_id: str) -> str:
+        """Where the node takes the packets of containers."""
         node = self.nodes.get(node_id)
-        return node.status.addr if node is not None else ""
+        return networks.data_path_address(node) if node is not None else ""
 
 
 async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str = "") -> NetworkState:

@@ -360,10 +360,22 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
             # Managers listen there. Other nodes refuse, which is an answer too.
             asyncio.gather(*(probes.listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
         )
+    interfaces = await asyncio.to_thread(_interfaces_towards, [address for address, _ in requested])
     return [
-        pb.NodeProbe(node_id=node.node_id, address=node.address, answered=each in found.answered or responses)
-        for node, each, responses in zip(chosen, requested, listens, strict=True)
+        pb.NodeProbe(
+            node_id=node.node_id,
+            address=node.address,
+            answered=each in found.answered or responses,
+            interface=interface,
+        )
+        for node, each, responses, interface in zip(chosen, requested, listens, interfaces, strict=True)
     ]
+
+
+def _interfaces_towards(addresses: Iterable[IPv4Address]) -> list[str]:
+    with RouteSocket() as kernel:
+        found = [underlay.link_towards(kernel, address) for address in addresses]
+    return [link.name if link else "" for link in found]
 
 
 # ---- names

@@ -13,7 +13,7 @@ from pyroute2.netlink.rtnl.rtmsg import rtmsg
 from swarmlet.api.networks import overhead_bytes
 from swarmlet.network.netlink.fdb import list_addresses
 from swarmlet.network.netlink.links import Link, find_link
-from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
+from swarmlet.network.netlink.rtnetlink import Message, RouteSocket, decode, encode
 from swarmlet.network.virtual_services import Address
 
 MTU_UNKNOWN = 1500
@@ -24,15 +24,26 @@ def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Add
     find = cache(partial(find_link, kernel))
 
     def path_mtu(vtep: IPv4Address) -> int | None:
-        found = kernel.get(RTM_GETROUTE, encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32))
-        route = None if found is None else decode(rtmsg, found)
-        if route is None or route["type"] == rt_type["local"]:
+        route = _route_to(kernel, vtep)
+        if route is None:
             return None
         device = find(index=route.get_attr("RTA_OIF", 0))
         limits = [route.get_nested("RTA_METRICS", "RTAX_MTU"), device.mtu if device else 0]
         return min((limit for limit in limits if limit), default=None)
 
     return {vtep: path_mtu(vtep) for vtep in vteps}
+
+
+def link_towards(kernel: RouteSocket, vtep: IPv4Address) -> Link | None:
+    """The interface by which the route to it leaves; None as for `path_mtus`. Raises OSError."""
+    route = _route_to(kernel, vtep)
+    return None if route is None else find_link(kernel, index=route.get_attr("RTA_OIF", 0))
+
+
+def _route_to(kernel: RouteSocket, vtep: IPv4Address) -> Message | None:
+    found = kernel.get(RTM_GETROUTE, encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32))
+    route = None if found is None else decode(rtmsg, found)
+    return None if route is None or route["type"] == rt_type["local"] else route
 
 
 def own_link(kernel: RouteSocket, address: Address) -> Link | None:

@@ -97,6 +97,10 @@ class OverlayNetwork(LinkNamespace):
         self._last = Synced(spec, desired)
         return repairs
 
+    def use_vxlan(self, vxlan: VxlanSettings) -> None:
+        """The next sync replaces the VXLAN device; containers keep their interfaces. Any thread."""
+        self.vxlan, self._last = vxlan, None
+
     def stands_at(self, spec: OverlaySpec) -> bool:
         """Whether the last sync was the same, and succeeded. Any thread."""
         return self._last is not None and self._last.spec == spec

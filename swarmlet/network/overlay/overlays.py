@@ -67,8 +67,14 @@ class Overlays:
         self._encryption = Encryption()
         self._networks: dict[str, OverlayNetwork] = {}
         self._underlay: IPv4Address | None = None
+        self._source: IPv4Address | None = None
+        self._mtu_max = 0
         self._paths: dict[IPv4Address, int | None] = {}
         self._all = asyncio.Lock()
+
+    def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
+        """From the next sync on, all packets have this source address, and fit this MTU unless it is 0."""
+        self._source, self._mtu_max = source, mtu
 
     async def sync(
         self,
@@ -124,7 +130,7 @@ class Overlays:
         async with self._held(network_id) as network:
             if network is None:
                 raise NotFound(f"network {network_id} is not on this node (yet); try again in a moment")
-            mtu = await self._mtu(network.spec)
+            mtu = await self.mtu(network.spec)
             return await network.run(partial(network.attach, mac, mtu))
 
     async def detach(self, network_id: str, mac: str) -> None:
@@ -147,6 +153,23 @@ class Overlays:
                         host = await self._opened()
                         found[spec.network_id] += await host.run(self._encryption.differences)
         return found
+
+    async def mtu(self, spec: OverlaySpec) -> int:
+        """The MTU of the containers' interfaces. Raises OverlayFailed."""
+        if spec.mtu:
+            return spec.mtu
+        vteps = {peer.vtep for peer in spec.peers}
+        own, host, paths = self._underlay, await self._opened(), self._paths
+
+        def send_request() -> None:
+            paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
+            if own is not None and own not in paths:
+                paths[own] = underlay.own_mtu(host.kernel, own)
+
+        with failing_as(spec.network_id, "finding out the MTU of the underlay"):
+            await host.run(send_request)
+        limits = (paths[of] for of in (*vteps, *([own] if own is not None else [])))
+        return underlay.inner_mtu([*limits, self._mtu_max], encrypted=spec.encrypted)
 
     def key_use(self) -> KeyUse:
         """What the leader needs to know of this node's keys for encrypted networks."""
@@ -202,7 +225,7 @@ class Overlays:
         encrypted = [spec for spec in specs if spec.encrypted]
         try:
             if not encrypted:
-                is_over = not any(network.vxlan.local for network in self._networks.values())
+                is_over = not any(map(_is_encrypted, self._networks.values()))
                 return Repairs(changed=await host.run(encryption.remove) if is_over and not failures else 0)
             if own is None:
                 raise OverlayFailed("encrypted networks need the node's own address on the underlay")
@@ -220,7 +243,7 @@ class Overlays:
 
     async def _silence(self, failures: list[OverlayFailed]) -> None:
         for network in self._networks.values():
-            if network.vxlan.local:
+            if _is_encrypted(network):
                 with _collecting(failures):
                     async with network.lock:
                         await network.run(network.silence)
@@ -241,7 +264,8 @@ class Overlays:
 
     def _vxlan(self, spec: OverlaySpec) -> VxlanSettings:
         if not spec.encrypted:
-            return VxlanSettings(spec.vni, spec.port, proxy=True)
+            source = b"" if self._source is None else self._source.packed
+            return VxlanSettings(spec.vni, spec.port, proxy=True, local=source)
         # The keys are for packets between the nodes' own addresses, not for the host's other addresses.
         local = b"" if self._underlay is None else self._underlay.packed
         return VxlanSettings(spec.vni, ENCRYPTED_DATA_PATH_PORT, proxy=True, local=local)
@@ -252,7 +276,12 @@ class Overlays:
         gone = 0
         for network_id, network in list(self._networks.items()):
             spec = desired.get(network_id)
-            if spec is None or network.vxlan != self._vxlan(spec):
+            vxlan = None if spec is None else self._vxlan(spec)
+            if vxlan is not None and vxlan.local and network.vxlan._replace(local=vxlan.local) == vxlan:
+                if network.vxlan != vxlan:
+                    async with network.lock:
+                        network.use_vxlan(vxlan)
+            elif network.vxlan != vxlan:
                 with _collecting(failures):
                     async with network.lock:
                         await network.run(network.dismantle)
@@ -287,22 +316,9 @@ class Overlays:
         ours = (path for path in found if path.name.removeprefix(self._prefix).isdecimal())
         return sorted(path for path in ours if path.name not in held)
 
-    async def _mtu(self, spec: OverlaySpec) -> int:
-        """The MTU of the containers' interfaces."""
-        if spec.mtu:
-            return spec.mtu
-        vteps = {peer.vtep for peer in spec.peers}
-        own, host, paths = self._underlay, await self._opened(), self._paths
 
-        def send_request() -> None:
-            paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
-            if own is not None and own not in paths:
-                paths[own] = underlay.own_mtu(host.kernel, own)
-
-        with failing_as(spec.network_id, "finding out the MTU of the underlay"):
-            await host.run(send_request)
-        limits = (paths[of] for of in (*vteps, *([own] if own is not None else [])))
-        return underlay.inner_mtu(limits, encrypted=spec.encrypted)
+def _is_encrypted(network: OverlayNetwork) -> bool:
+    return network.vxlan.port == ENCRYPTED_DATA_PATH_PORT
 
 
 @contextmanager

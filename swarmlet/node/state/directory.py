@@ -59,6 +59,10 @@ class Membership:
     """The daemon's --listen-addr at that time: `listen_addr` holds until that flag changes."""
     was_local: bool = False
     """Whether the host has had the advertised address itself, rather than a router in front of it."""
+    data_path_addr: str = ""
+    """The address or interface that a command has named for containers; empty: as the daemon's flag says."""
+    data_path_beside: str = ""
+    """The daemon's --data-path-addr at that time: `data_path_addr` holds until that flag changes."""
 
 
 @dataclass(frozen=True)
@@ -200,7 +204,8 @@ def _membership(values: dict[str, Any]) -> Membership:
     known = {each.name: values[each.name] for each in fields(Membership) if each.name in values}
     membership = Membership(**{**known, "managers": tuple(values["managers"])})
     ids = (membership.node_id, membership.cluster_id)
-    texts = (*ids, membership.advertise_addr, membership.listen_addr, *membership.managers)
+    addresses = (membership.advertise_addr, membership.listen_addr, membership.data_path_addr)
+    texts = (*ids, *addresses, *membership.managers)
     if not all(ids) or not all(isinstance(text, str) for text in texts):
         raise ValueError("a name or an address is missing or not text")
     return membership

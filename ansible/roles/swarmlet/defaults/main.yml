@@ -19,6 +19,9 @@ swarmlet_labels: {}
 # "auto" takes what is active on the host.
 swarmlet_firewall: auto
 
+# The IPv4 address or the interface for packets of containers between nodes, as wg0. Empty: `swarmlet_address`.
+swarmlet_data_path_addr: ""
+
 # UDP, for packets of containers between nodes. A swarm keeps the port that it was made with.
 swarmlet_data_path_port: 4789
 

@@ -16,6 +16,8 @@ argument_specs:
         description: More flags for `swarmlet daemon`.
         type: list
         elements: str
+      swarmlet_data_path_addr:
+        description: The IPv4 address or the interface for packets of containers between nodes; set in the inventory.
       swarmlet_data_path_port:
         description: UDP port for packets of containers between nodes, of a swarm that is made anew.
         type: int

@@ -14,10 +14,18 @@ swarmlet_ports:
   - {port: "23000-23999", protocol: tcp}
   - {port: "23000-23999", protocol: udp}
 
-# Addresses of all nodes of the inventory, this one too.
+# Addresses of all nodes of the inventory, this one too, and those of their data paths. That of an interface is
+# in its host's facts.
+swarmlet_nodes: "{{ groups['managers'] | default([]) + groups['workers'] | default([]) }}"
+swarmlet_data_paths: >-
+  {% for name in swarmlet_nodes if hostvars[name].swarmlet_data_path_addr | default('') %}
+  {% set given = hostvars[name].swarmlet_data_path_addr %}
+  {{ given if given is match('[0-9.]+$')
+     else hostvars[name].ansible_facts[given | replace('-', '_')].ipv4.address | default('') }}
+  {% endfor %}
 swarmlet_peers: >-
-  {{ (groups['managers'] | default([]) + groups['workers'] | default([]))
-     | map('extract', hostvars) | map(attribute='swarmlet_address') | list }}
+  {{ (swarmlet_nodes | map('extract', hostvars) | map(attribute='swarmlet_address') | list
+      + swarmlet_data_paths.split()) | unique | list }}
 
 # Remembers a node's availability while it is upgraded.
 swarmlet_upgrade_label: swarmlet.upgrade

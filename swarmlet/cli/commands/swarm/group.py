@@ -17,7 +17,7 @@ from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlo
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.completion import files, words
-from swarmlet.cli.framework.flags import advertise_flag
+from swarmlet.cli.framework.flags import advertise_flag, data_path_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.values import (
@@ -70,6 +70,7 @@ def swarm() -> None:
 @click.option(
     "--cert-expiry", type=_DURATION, help="Validity period of node certificates (default 2160h0m0s)"
 )
+@data_path_flag
 @click.option(
     "--data-path-port",
     type=_UINT32,
@@ -117,6 +118,7 @@ def init(
         auto_lock=given["autolock"],
         default_addr_pool=[p.strip() for text in given["default_addr_pool"] for p in text.split(",")],
         subnet_size=given["default_addr_pool_mask_length"],
+        data_path_addr=given["data_path_addr"],
         data_path_port=given["data_path_port"],
         acme=pb.ACMEConfig(**acme_changes(given)),
     )
@@ -151,6 +153,7 @@ def _print_join_command(role: str, token: str, address: str) -> None:
 @swarm.command("join", usage="[OPTIONS] HOST:PORT")
 @advertise_flag
 @_availability_flag
+@data_path_flag
 @_listen_flag
 @click.option(
     "--token",
@@ -166,6 +169,7 @@ def join(
     args: tuple[str, ...],
     advertise_addr: str | None,
     availability: str | None,
+    data_path_addr: str,
     listen_addr: str | None,
     token: str | None,
     token_file: str | None,
@@ -177,11 +181,13 @@ def join(
         token=_token(token, token_file),
         remote_address=args[0],
         listen_addr=listen_addr or "",
+        data_path_addr=data_path_addr,
         advertise_addr=advertise_addr or "",
         availability=availability_of(availability or "active"),
     )
     client = options.connect()
     response = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
+    warn(response.warnings, "WARNING: ")
     if response.runtime_note:
         click.echo(response.runtime_note, err=True)
     role = word_of(pb.NodeRole, response.role)

@@ -299,6 +299,11 @@ def _print_swarm(response: pb.SwarmInfoResponse) -> None:
         click.echo(f" Leader: {response.leader_id or 'none'}\n Feature Level: {response.feature_level}")
         if response.notifies:
             click.echo(" Notifications: on")
-    click.echo(f" Node Address: {response.node_addr}\n Manager Addresses:")
+    click.echo(f" Node Address: {response.node_addr}")
+    if response.HasField("data_path"):
+        from swarmlet.api.networks import data_path_text
+
+        click.echo(f" Data Path Address: {data_path_text(response.data_path)}")
+    click.echo(" Manager Addresses:")
     for manager in sorted(response.managers, key=lambda m: str(m.address)):
         click.echo(f"  {manager.address}")

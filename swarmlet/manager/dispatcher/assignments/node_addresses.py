@@ -20,7 +20,7 @@ class NodeAddresses:
         if node is not None and networks.is_attached(node):
             address = pb.NodeAddress(
                 node_id=node_id,
-                address=node.status.addr,
+                address=networks.data_path_address(node),
                 ingress_address=next(iter(node.ingress.addresses), ""),
                 ingress_ipv6=node.description.engine.ingress_ipv6,
             )

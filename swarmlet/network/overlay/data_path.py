@@ -1,0 +1,123 @@
+"""The address or interface that a node was given for the packets of containers (`--data-path-addr`).
+
+A tunnel's interface may appear after the daemon has started, or vanish and return. What was last seen of it
+is saved, so that the node keeps its address and MTU meanwhile, also after a reboot.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.network.netlink import fdb, links, underlay
+from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.util.files import replace_file
+
+NO_ADDRESS = IPv4Address("192.0.0.8")
+"""The dummy address of RFC 7600. No host has it, so the kernel sends nothing from it."""
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class _Seen:
+    configured: str
+    address: str
+    mtu: int
+
+
+class DataPath:
+    """Call `refresh` first, and then now and again."""
+
+    def __init__(self, configured: str, state: Path) -> None:
+        """`configured`: an IPv4 address, or an interface's name. `state`: a file of its own."""
+        self._configured = configured
+        self._state = state
+        self._given: IPv4Address | None = None
+        with suppress(ValueError):
+            self._given = IPv4Address(configured)
+        self._seen: _Seen | None = None
+        self.error = ""
+        """Why no packets pass at the moment."""
+
+    @property
+    def address(self) -> IPv4Address | None:
+        """Where other nodes send their packets; None until the interface has had an address."""
+        return self._given if self._seen is None else IPv4Address(self._seen.address)
+
+    @property
+    def source(self) -> IPv4Address | None:
+        """The source address of VXLAN packets; None for an address that was never here, such as a router's.
+
+        While the host lacks it, the kernel drops the packets. Without it they would take the default route.
+        """
+        if self._seen is None and self._given is not None:
+            return None
+        return self.address or NO_ADDRESS
+
+    @property
+    def mtu(self) -> int:
+        """Of the interface, when it was last seen; 0 if it never was."""
+        return 0 if self._seen is None else self._seen.mtu
+
+    def described(self) -> pb.DataPath:
+        return pb.DataPath(addr=str(self.address or ""), interface="" if self._given else self._configured)
+
+    def refresh(self) -> bool:
+        """Looks at the host's interfaces; returns whether anything has changed. Blocking; raises OSError."""
+        before = self._seen, self.error
+        self._seen = self._seen or self._load()
+        link, address = self._find()
+        if link is not None and address is not None:
+            self._remember(_Seen(self._configured, str(address), link.mtu))
+        problem = self._problem(link, address)
+        self.error = problem and f"{problem}: containers on this node do not reach those on others"
+        if self.error != before[1]:
+            if problem:
+                log.warning("the data path is not available", reason=problem)
+            else:
+                log.info("the data path is available", address=str(self.address))
+        return (self._seen, self.error) != before
+
+    def _find(self) -> tuple[links.Link | None, IPv4Address | None]:
+        with RouteSocket() as kernel:
+            if self._given is not None:
+                return underlay.own_link(kernel, self._given), self._given
+            link = links.find_link(kernel, name=self._configured)
+            if link is None:
+                return None, None
+            own = [each.ip for each in fdb.list_addresses(kernel, link.index)]
+        found = [each for each in own if isinstance(each, IPv4Address)]
+        return link, self.address if self.address in found else next(iter(found), None)
+
+    def _problem(self, link: links.Link | None, address: IPv4Address | None) -> str:
+        if link is None and self._given is not None:
+            return "" if self._seen is None else f"no interface has the data path address {self._given}"
+        if link is None:
+            return f"the data path interface {self._configured} does not exist"
+        if address is None:
+            return f"the data path interface {link.name} has no IPv4 address"
+        return "" if link.up else f"the data path interface {link.name} is down"
+
+    def _load(self) -> _Seen | None:
+        try:
+            saved = json.loads(self._state.read_text())
+            seen = _Seen(saved["configured"], str(IPv4Address(saved["address"])), int(saved["mtu"]))
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
+        return seen if seen.configured == self._configured else None
+
+    def _remember(self, seen: _Seen) -> None:
+        if seen == self._seen:
+            return
+        self._seen = seen
+        try:
+            replace_file(self._state, [json.dumps(asdict(seen)).encode()])
+        except OSError as error:
+            log.error("cannot save the data path", path=str(self._state), error=str(error))
