@@ -107,15 +107,12 @@ FLAGS = {
     "stack services": "filter format quiet",
 }
 _WINDOWS = "which is for Windows containers"
-_ONE_ENGINE = "which is for networks of a single engine"
 _EXTERNAL_CA = "as managers sign all certificates; `swarm ca --rotate --ca-cert` takes your own root"
 REFUSED = {
     **{(f"swarm {command}", "external-ca"): _EXTERNAL_CA for command in ("ca", "init", "update")},
     ("service create", "credential-spec"): _WINDOWS,
     ("service update", "credential-spec"): _WINDOWS,
     ("secret create", "driver"): "which is for secrets in a plugin; here the managers store them",
-    ("network create", "config-from"): _ONE_ENGINE,
-    ("network create", "config-only"): _ONE_ENGINE,
 }
 REFUSED_COMMANDS = {
     "network connect": "use `docker network connect` on the container's node",

@@ -39,8 +39,8 @@ def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict
         "Internal": spec.internal_only,
         "Attachable": spec.attachable,
         "Ingress": spec.ingress,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": False,
+        "ConfigFrom": {"Network": spec.config_from.network},
+        "ConfigOnly": networks.is_config_only(network),
         "Containers": {
             standalone.container_id or f"ep-{standalone.endpoint_id}": _shown(standalone)
             for standalone in standalone_containers
@@ -92,7 +92,10 @@ def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:
             "Configs": ipam.get("config"),
         },
     }
-    return from_docker(pb.NetworkSpec, {**given, **other_names})
+    spec = from_docker(pb.NetworkSpec, {**given, **other_names})
+    if not spec.config_from.network:
+        spec.ClearField("config_from")
+    return spec
 
 
 def _shown(standalone: pb.Guest) -> dict[str, str]:

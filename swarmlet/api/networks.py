@@ -18,6 +18,9 @@ IPNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 OVERLAY = "overlay"
 BUILTIN_DRIVERS = frozenset({OVERLAY, "bridge", "host", "null", "macvlan", "ipvlan"})
 """All others are plugins."""
+LAN_DRIVERS = frozenset({"macvlan", "ipvlan"})
+"""Their containers are on the network of their hosts, where they meet those of other nodes."""
+CONFIG_ONLY_DRIVER = "null"
 PREDEFINED = {"bridge": "bridge", "host": "host", "none": "null"}
 """Names and drivers of the networks that every engine has."""
 PREDEFINED_LABEL = "com.docker.swarm.predefined"
@@ -86,8 +89,22 @@ def driver_of(spec: pb.NetworkSpec) -> str:
 
 
 def is_node_local(network: pb.Network) -> bool:
-    """Whether each node makes the network by itself; its addresses are then the node's business."""
+    """Whether each node makes the network by itself, with a driver of its engine."""
     return driver_of(network.spec) != OVERLAY
+
+
+def is_config_only(network: pb.Network) -> bool:
+    """Whether it is a template on one node's engine. The swarm itself stores none."""
+    return driver_of(network.spec) == CONFIG_ONLY_DRIVER and not is_predefined(network)
+
+
+def has_cluster_addresses(network: pb.Network) -> bool:
+    """Whether the leader gives tasks their addresses, so that no two in the cluster have the same."""
+    spec = network.spec
+    if driver_of(spec) not in LAN_DRIVERS:
+        return not is_node_local(network)
+    has_subnet = any(config.subnet for config in spec.ipam_options.configs)
+    return has_subnet and spec.ipam_options.driver.name in ("", DEFAULT_IPAM)
 
 
 def is_predefined(network: pb.Network) -> bool:

@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.compose.project import Project, read_bytes
-from swarmlet.compose.schema import NETWORK
+from swarmlet.compose.schema import EXTENSION, NETWORK
 from swarmlet.compose.service import DEFAULT_NETWORK, ServiceConverter, ends_by_itself
 from swarmlet.compose.yaml_loader import ComposeError, KeyPath, dotted
 from swarmlet.registry.reference import is_image_reference
@@ -159,6 +159,8 @@ def _network(project: Project, name: str, network: Mapping[str, Any]) -> pb.Netw
         "DriverConfiguration": driver,
         "IPAMOptions": {**found.get("IPAMOptions", {}), "Driver": ipam_driver},
     }
+    if template := network.get(EXTENSION, {}).get("config_from"):
+        found["ConfigFrom"] = {"Network": template}
     return _read(project, ("networks", name), pb.NetworkSpec, found)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.networks import is_node_local
 from swarmlet.compose import IMAGE_LABEL, schema
 from swarmlet.compose.output import dump
 from swarmlet.compose.service import DEFAULT_FILE, DEFAULT_NETWORK
@@ -139,7 +140,9 @@ class _Description:
             described = {
                 "attachable": spec.attachable,
                 "internal": spec.internal_only,
+                "driver": spec.driver_configuration.name if is_node_local(network) else "",
                 "driver_opts": dict(spec.driver_configuration.options),
+                schema.EXTENSION: _kept({"config_from": spec.config_from.network}),
             }
             own = spec.labels.get(STACK_LABEL) == self._stack
             name = self._declare("networks", spec.name, _kept(described) if own else {"external": True})

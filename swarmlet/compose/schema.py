@@ -401,6 +401,7 @@ NETWORK = _Owned(
         "internal": Flag(api="Internal"),
         "attachable": Flag(api="Attachable"),
         "enable_ipv6": Flag(api="IPv6Enabled"),
+        EXTENSION: Record({"config_from": Text()}),
     },
     unused=("enable_ipv4",),
 )

@@ -6,10 +6,10 @@ and ids match by prefix, the rest exactly.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from swarmlet.api import pb
+from swarmlet.api import networks, pb
 from swarmlet.api.errors import InvalidArgument
 
 E = TypeVar("E")
@@ -58,3 +58,18 @@ def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
             raise InvalidArgument(f"invalid {key} filter: '{word}'")
         values.append(known[word.lower()])
     return values
+
+
+def network_filter(given: Iterable[pb.Filter]) -> Callable[[pb.Network], bool]:
+    """Whether a network passes the filters. Raises InvalidArgument."""
+    desired = read_filters(given, frozenset({"id", "name", "driver", "label", "scope", "type"}))
+    types = read_words(desired, "type", {"builtin": True, "custom": False})
+    names, drivers, scopes = (desired.get(key, ()) for key in ("name", "driver", "scope"))
+    return lambda network: (
+        has_prefix(network.id, desired.get("id", ()))
+        and (not names or any(name in network.spec.name for name in names))
+        and (not drivers or networks.driver_of(network.spec) in drivers)
+        and (not scopes or network.spec.scope in scopes)
+        and (not types or networks.is_predefined(network) in types)
+        and has_labels(network.spec.labels, desired.get("label", ()))
+    )

@@ -51,6 +51,7 @@ def as_the_swarms(local_network: Mapping[str, Any], known: Mapping[str, pb.Netwo
         "Driver": driver,
         "Ingress": spec.ingress,
         "Attachable": spec.attachable,
+        "ConfigFrom": {"Network": spec.config_from.network},
         "Options": {
             k: v for k, v in (local_network.get("Options") or {}).items() if not k.startswith("swarmlet.")
         },

@@ -161,10 +161,6 @@ async def create(request: web.Request) -> web.StreamResponse:
                 "--driver overlay for a swarm network"
             )
         return await _create_local(request, engine, given)
-    if given.get("configfrom"):
-        raise InvalidArgument(
-            "swarm networks cannot use the configuration of another network: leave out ConfigFrom"
-        )
     if given.get("enableipv4") is False:
         raise InvalidArgument("IPv4 cannot be disabled in a Swarm scoped network")
     requested = pb.CreateNetworkRequest(spec=read_resource({**given, "driver": driver}))
@@ -173,9 +169,8 @@ async def create(request: web.Request) -> web.StreamResponse:
             local = await find_local(engine, name)
             if local is not None and local["Name"] == name and not stands_for(local):
                 raise _taken(name)
-    return json_response(
-        {"Id": (await control_of(request).create_network(requested)).network_id, "Warning": ""}, 201
-    )
+    made = await control_of(request).create_network(requested)
+    return json_response({"Id": made.network_id, "Warning": "; ".join(made.warnings)}, 201)
 
 
 async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:

@@ -21,6 +21,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.grpc import ControlSource, add_control_to_server, reporting_errors
 from swarmlet.node.exit_reason import reason_of
+from swarmlet.node.sockets.config_networks import ConfigNetworks
 from swarmlet.node.sockets.local import open_socket
 from swarmlet.store.authors import USER
 from swarmlet.transport.peer_user import user_name
@@ -40,6 +41,8 @@ class LocalNode(Protocol):
 
     @property
     def state_dir(self) -> Path: ...
+    @property
+    def engine_url(self) -> str: ...
     def info(self) -> pb.SwarmInfoResponse: ...
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse: ...
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...
@@ -63,12 +66,16 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         request.name = (await _socket_user(context)).name
         return await _respond(node, node.open_dashboard, request, context)
 
+    config_networks = ConfigNetworks(lambda: node.engine_url)
     answers: dict[str, Callable[[Any], Awaitable[object]]] = {
         "Init": node.init,
         "Join": node.join,
         "Leave": node.leave,
         "Unlock": node.unlock,
         "Restore": node.restore,
+        "CreateConfigNetwork": config_networks.create,
+        "ListConfigNetworks": config_networks.list,
+        "RemoveConfigNetwork": config_networks.remove,
     }
     unary = {rpc: functools.partial(_respond, node, response) for rpc, response in answers.items()}
     servicer = SimpleNamespace(Info=info, Backup=backup, OpenDashboard=open_dashboard, **unary)

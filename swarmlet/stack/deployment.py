@@ -64,7 +64,10 @@ class Deployment:
         for warning in plan.warnings:
             self._progress.warn(warning)
         for network in plan.networks:
-            self._ids["network", network.name] = (await self._create("network", network)).network_id
+            made = await self._create("network", network)
+            self._ids["network", network.name] = made.network_id
+            for warning in made.warnings:
+                self._progress.warn(warning)
         for payload in plan.payloads:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
         # Before the services, which may need their ports.

@@ -23,6 +23,7 @@ from swarmlet.stack.state import State
 
 _IN_FILES = {
     "attachable": "attachable",
+    "config_from": "config_from",
     "driver_configuration": "driver or driver_opts",
     "ingress": "ingress",
     "internal_only": "internal",

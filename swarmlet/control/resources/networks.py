@@ -6,9 +6,11 @@ Engine's.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
-from swarmlet.api.features import NETWORK_PLUGINS_LEVEL
+from swarmlet.api.features import NETWORK_OPTIONS_LEVEL, NETWORK_PLUGINS_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
@@ -23,26 +25,12 @@ from swarmlet.control.validation.network_spec import (
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
-_FILTERS = frozenset({"id", "name", "driver", "label", "scope", "type"})
 NETWORKS_PER_SERVICE_MAX = 64
-_TYPES = {"builtin": True, "custom": False}
 
 
 class Networks(ControlBase):
     async def list_networks(self, request: pb.ListNetworksRequest) -> pb.ListNetworksResponse:
-        desired = filters.read_filters(request.filters, _FILTERS)
-        types = filters.read_words(desired, "type", _TYPES)
-        names, drivers, scopes = (desired.get(key, ()) for key in ("name", "driver", "scope"))
-        found = [
-            network
-            for network in self.store.view.networks
-            if filters.has_prefix(network.id, desired.get("id", ()))
-            and (not names or any(name in network.spec.name for name in names))
-            and (not drivers or networks.driver_of(network.spec) in drivers)
-            and (not scopes or network.spec.scope in scopes)
-            and (not types or networks.is_predefined(network) in types)
-            and filters.has_labels(network.spec.labels, desired.get("label", ()))
-        ]
+        found = list(filter(filters.network_filter(request.filters), self.store.view.networks))
         response = pb.ListNetworksResponse()
         await self._add_all(response.networks, found)
         return response
@@ -57,16 +45,19 @@ class Networks(ControlBase):
         fill_network_defaults(network.spec)
         validate_network_spec(network.spec)
         make_canonical(network.spec)
+        warnings = list(_address_warnings(self.store.view, network))
 
         def create(transaction: Transaction) -> None:
             view = transaction.view
             if view.networks.get(network.id) is not None:
                 return
             check_new_network(view, network)
+            if _has_lan_addresses(network) and not _has_older_engines(view):
+                network.node_feature_level = NETWORK_OPTIONS_LEVEL
             transaction.create(network)
 
         index = await self._commit(operation_id, create)
-        return pb.CreateNetworkResponse(network_id=network.id, index=index)
+        return pb.CreateNetworkResponse(network_id=network.id, index=index, warnings=warnings)
 
     async def remove_network(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
         def remove(transaction: Transaction) -> None:
@@ -123,8 +114,36 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     if current is not None:
         raise AlreadyExists(f"ingress network ({current.id}) is already present")
     check_overlay_options(network.spec)
+    if network.spec.config_from.network:
+        require_feature("--config-from", NETWORK_OPTIONS_LEVEL, view.feature_level)
     _check_plugins(view, network.spec)
     _check_pools(view, network)
+
+
+def _has_lan_addresses(network: pb.Network) -> bool:
+    return networks.is_node_local(network) and networks.has_cluster_addresses(network)
+
+
+def _has_older_engines(view: Tables) -> bool:
+    """Whether a node with an engine has a version that leaves addresses on a LAN to its engine."""
+    described = (node.description for node in view.nodes)
+    return any(
+        each.engine.runtime == networks.ATTACHED_RUNTIME and each.feature_level < NETWORK_OPTIONS_LEVEL
+        for each in described
+    )
+
+
+def _address_warnings(view: Tables, network: pb.Network) -> Iterator[str]:
+    """Says so if tasks on different nodes may get the same address on a LAN."""
+    spec = network.spec
+    is_on_lan = networks.driver_of(spec) in networks.LAN_DRIVERS
+    if not is_on_lan or spec.config_from.network or spec.ipam_options.driver.name != networks.DEFAULT_IPAM:
+        return
+    same = f"tasks on different nodes may get the same address on network {spec.name}"
+    if not any("." in config.subnet for config in spec.ipam_options.configs):
+        yield f"{same}: create it with an IPv4 --subnet, or with --config-from"
+    elif _has_older_engines(view):
+        yield f'{same} until all nodes are upgraded; "swarmlet node ls" shows their versions'
 
 
 def _check_pools(view: Tables, network: pb.Network) -> None:

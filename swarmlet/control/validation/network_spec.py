@@ -93,6 +93,8 @@ def validate_network_spec(spec: pb.NetworkSpec) -> None:
     if spec.scope != networks.SCOPE_SWARM:
         raise InvalidArgument(f'invalid scope "{spec.scope}": networks of a swarm have the scope swarm')
     _validate_ipam(spec)
+    if spec.config_from.network:
+        _validate_config_from(spec, driver)
 
 
 def check_overlay_options(spec: pb.NetworkSpec) -> None:
@@ -133,6 +135,25 @@ def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
         raise InvalidArgument(
             f'invalid value "{requested}" of option encrypted: want none ("--opt encrypted") or true, '
             "or leave the option out for a network that is not encrypted"
+        )
+
+
+def _validate_config_from(spec: pb.NetworkSpec, driver: str) -> None:
+    if driver == networks.OVERLAY:
+        raise InvalidArgument(
+            "an overlay network has one configuration for all nodes: use --config-from with the driver "
+            "macvlan, ipvlan or bridge"
+        )
+    ipam = spec.ipam_options
+    has_ipam = ipam.driver.name != networks.DEFAULT_IPAM or ipam.driver.options
+    if has_ipam or spec.ipv6_enabled or any(config.subnet for config in ipam.configs):
+        raise InvalidArgument(
+            "user specified configurations are not supported if the network depends on a "
+            "configuration network"
+        )
+    if spec.driver_configuration.options:
+        raise InvalidArgument(
+            "network driver options are not supported if the network depends on a configuration network"
         )
 
 

@@ -62,6 +62,8 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
     _check_capacity(network, families, held + len(given) // len(capacities))
     addresses = []
     with tx.edit(network) as changed:
+        # Networks on a LAN begin without any.
+        changed.next_places.extend(0 for number, _ in _pools(network) if number >= len(network.next_places))
         for family in sorted(set(families) & capacities.keys()):
             found = _next_address(tx.view, changed, family, given)
             if found is None:
@@ -100,7 +102,8 @@ def shared(view: Tables, network_id: str) -> int:
 
 
 def _pools(network: pb.Network) -> Iterator[tuple[int, Pool]]:
-    return ((number, pool_of(config)) for number, config in enumerate(network.ipam_options.configs))
+    configs = (config for config in networks.ipam_configs(network) if config.subnet)
+    return ((number, pool_of(config)) for number, config in enumerate(configs))
 
 
 def _capacities(network: pb.Network) -> dict[int, int]:

@@ -72,7 +72,7 @@ def pool_of(config: pb.IPAMConfig) -> Pool:
 
 
 @functools.lru_cache(maxsize=POOLS_REMEMBERED)
-def _pool(subnet_text: str, range_text: str, *reserved: str) -> Pool:
+def _pool(subnet_text: str, range_text: str, gateway: str, *reserved: str) -> Pool:
     subnet = ipaddress.ip_network(subnet_text)
     base = int(subnet.network_address)
     first, last = 0, min(subnet.num_addresses, ADDRESSES_MAX) - 1
@@ -83,7 +83,10 @@ def _pool(subnet_text: str, range_text: str, *reserved: str) -> Pool:
     taken = {0}
     if subnet.version == 4:
         taken.add(subnet.num_addresses - 1)
-    taken.update(int(ipaddress.ip_address(text)) - base for text in reserved if text)
+    taken.update(int(ipaddress.ip_address(text)) - base for text in (gateway, *reserved) if text)
+    if not gateway:
+        # Engines then take the first address of the range, and the router of a LAN mostly has the subnet's.
+        taken.update({1, first})
     return Pool(subnet, first, last, frozenset(offset for offset in taken if first <= offset <= last))
 
 

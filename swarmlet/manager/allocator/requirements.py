@@ -74,7 +74,7 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
     for network, requested in check_networks(tx.view, task):
         attachment = pb.NetworkAttachment(network=network, aliases=requested.aliases)
         attachment.network.ClearField("next_places")
-        if not networks.is_node_local(network):
+        if networks.has_cluster_addresses(network):
             attachment.addresses.extend(addresses.take(tx, network.id))
         attachments.append(attachment)
     task.ClearField("networks_attachments")
@@ -95,7 +95,7 @@ def check_networks(view: Tables, task: pb.Task) -> list[tuple[pb.Network, pb.Net
     """The networks that the task is to be on. Raises AllocationError if one cannot be had or has no room."""
     found = _networks_of(view, task.spec.networks, task.endpoint.spec)
     for network, _ in found:
-        if not networks.is_node_local(network):
+        if networks.has_cluster_addresses(network):
             addresses.check_capacity(view, network)
     return found
 

@@ -15,7 +15,7 @@ from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import DEPLOYMENTS_LEVEL
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL
 from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
@@ -79,6 +79,23 @@ def _plugins(task: pb.Task) -> Check | None:
         ]
 
     return check if needed else None
+
+
+def _network_configuration(task: pb.Task) -> Check | None:
+    """The node has the configuration networks that the task's refer to, and a version that can use these."""
+    on = [each.network for each in task.networks_attachments]
+    templates = sorted({network.spec.config_from.network for network in on} - {""})
+    level = max((network.node_feature_level for network in on), default=0)
+    level = max(level, NETWORK_OPTIONS_LEVEL if templates else 0)
+
+    def check(account: NodeInfo) -> Collection[str]:
+        description = account.node.description
+        if description.feature_level < level:
+            return ["a newer version of Swarmlet"]
+        known = description.engine.config_networks
+        return [f'--config-only network "{name}"' for name in templates if name not in known]
+
+    return check if level else None
 
 
 def _overlays(task: pb.Task) -> Check | None:
@@ -212,6 +229,7 @@ class Filter:
 FILTERS = (
     Filter("availability", "{} not available for new tasks", _ready),
     Filter("plugin", "missing plugin on {}", _plugins),
+    Filter("network_config", "missing network configuration on {}", _network_configuration),
     Filter("overlays", "no overlay networks on {}", _overlays),
     Filter("encryption", "{} without encryption", _encryption),
     Filter("routes", "routes cannot reach {}", _routes),

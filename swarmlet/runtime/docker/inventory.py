@@ -15,6 +15,7 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.networks import CONFIG_ONLY_DRIVER
 from swarmlet.api.volumes import is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
 
@@ -43,15 +44,19 @@ class Inventory:
     async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
         """Lists the volumes again whenever one is made or removed, until it is cancelled.
 
+        Also calls `changed` for configuration-only networks, which the description lists too.
         `connected` runs after the first listing of each connection to the engine.
         """
         self._is_listed = asyncio.Event()
         while True:
             try:
-                events = self._engine.events({"type": ["volume"], "event": ["create", "destroy"]})
+                events = self._engine.events({"type": ["volume", "network"], "event": ["create", "destroy"]})
                 async with aclosing(events):
                     async for event in events:
-                        if event is None or not ANONYMOUS.fullmatch(event["Actor"]["ID"]):
+                        if event is not None and event.get("Type") == "network":
+                            if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
+                                changed()
+                        elif event is None or not ANONYMOUS.fullmatch(event["Actor"]["ID"]):
                             listed = await self._engine.call_long(APIClient.volumes)
                             before, self._current = self._current, _inventory(listed.get("Volumes") or [])
                             self._is_listed.set()

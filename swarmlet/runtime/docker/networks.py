@@ -19,11 +19,13 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api import networks, pb
+from swarmlet.api.errors import NotFound
 from swarmlet.api.routes.router import is_router
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.config import OWNER_LABEL
+from swarmlet.runtime.docker.config_networks import with_configuration
 from swarmlet.runtime.docker.subnets import subnets_of
 
 NETWORK_LABEL: Final = networks.ENGINE_NETWORK_LABEL
@@ -263,7 +265,11 @@ class EngineNetworks:
             found = await self._entry(network.id)
             name = str(found["Name"]) if found is not None else await self._create(network)
         if networks.is_node_local(network):
-            settings: Json = {"Aliases": list(attachment.aliases), "DriverOpts": options}
+            settings: Json = {
+                "Aliases": list(attachment.aliases),
+                "DriverOpts": options,
+                "IPAMConfig": {f"IPv{v}Address": ip for v in (4, 6) if (ip := _address(attachment, v))},
+            }
             return NetworkEndpoint(name, {key: value for key, value in settings.items() if value})
         options[networks.ENGINE_TASK_OPTION] = task.id
         if network.spec.ingress:
@@ -295,6 +301,11 @@ class EngineNetworks:
     async def _create(self, network: pb.Network) -> str:
         # First, since they may have its name and its subnet.
         await self.remove_former()
+        if network.spec.config_from.network:
+            try:
+                network = await with_configuration(self._engine, network)
+            except NotFound as error:
+                raise TaskRejected(error.message) from None
         name = network.spec.name
         taken = await self._engine.call(APIClient.networks, names=[name])
         if any(each["Name"] == name for each in taken):
@@ -373,6 +384,7 @@ def _config(network: pb.Network) -> Json:
             "Subnet": config.subnet,
             "IPRange": ip_range or None,
             "Gateway": config.gateway.partition("/")[0] or None,
+            "AuxiliaryAddresses": dict(config.auxiliary_addresses),
         }
         for config, ip_range in zip([*configs, *newer], ranges, strict=True)
     ]

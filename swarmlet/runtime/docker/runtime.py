@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from swarmlet.runtime.docker.config import (
     endpoint_addresses,
     port_status,
 )
+from swarmlet.runtime.docker.config_networks import config_names
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.errors import cause_first
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
@@ -120,6 +121,7 @@ class DockerRuntime(Containers):
             # The engine's own overlay driver works only in Docker's own swarm.
             if plugin.name != networks.OVERLAY or not self.networks.why_no_overlays
         ]
+        listed = await self.engine.call(APIClient.networks)
         overlay_key, worn_overlay_key = self.overlay_key_use()
         return pb.NodeDescription(
             hostname=self.hostname,
@@ -142,16 +144,15 @@ class DockerRuntime(Containers):
                 without_encryption=self.networks.why_no_encryption,
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,
-                subnets=await self._subnets(),
+                subnets=await self._subnets(listed),
+                config_networks=config_names(listed),
             ),
         )
 
-    async def _subnets(self) -> list[str]:
+    async def _subnets(self, listed: Sequence[Mapping[str, Any]]) -> list[str]:
         if self.networks.why_no_overlays:
             return []
-        return described_subnets(
-            await asyncio.to_thread(routed_subnets), await self.engine.call(APIClient.networks)
-        )
+        return described_subnets(await asyncio.to_thread(routed_subnets), listed)
 
     def _on_connected(self, is_there: bool) -> None:
         super()._on_connected(is_there)

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.commands.network.config_only import (
+    config_networks,
+    create_config_network,
+    or_config_network,
+    remove_config_network,
+)
 from swarmlet.cli.errors import CliError, NotFound, for_each
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag, template_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of
+from swarmlet.cli.requests import filters_of, warn
 from swarmlet.cli.values import natural_key, short_id
 
 if TYPE_CHECKING:
@@ -57,8 +64,8 @@ def network() -> None:
     metavar="map",
     help="Auxiliary IPv4 or IPv6 addresses, which are never assigned",
 )
-@click.option("--config-from", metavar="string", help="The network to copy the configuration from (refused)")
-@BoolFlag.option("--config-only", help="Create a configuration only network (refused)")
+@click.option("--config-from", metavar="string", help="Each node's network to copy the configuration from")
+@BoolFlag.option("--config-only", help="Create a configuration only network, on this node")
 @click.option(
     "-d",
     "--driver",
@@ -86,11 +93,8 @@ def network() -> None:
 @click.pass_obj
 def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Create a network"""
-    if given["config_only"] or given["config_from"]:
-        raise CliError(
-            "configuration only networks are for networks of a single engine: one of the cluster has no "
-            "separate configuration"
-        )
+    if given["config_only"] and given["config_from"]:
+        raise CliError("a configuration network cannot depend on another configuration network")
     if given["ipv4"] is False:
         raise CliError("IPv4 cannot be disabled: every network of the cluster has it, and IPv6 with --ipv6")
     spec = pb.NetworkSpec(
@@ -102,6 +106,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         attachable=given["attachable"],
         ingress=given["ingress"],
         scope=given["scope"],
+        config_from=pb.ConfigFrom(network=given["config_from"]) if given["config_from"] else None,
     )
     spec.ipam_options.driver.name = given["ipam_driver"]
     spec.ipam_options.driver.options.update(_pairs(given["ipam_opt"]))
@@ -110,7 +115,12 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     )
     from swarmlet.api.networks import unused_options
 
-    click.echo(options.connect().create(spec).network_id)
+    if given["config_only"]:
+        click.echo(create_config_network(options.connect(), spec).network_id)
+        return
+    response = options.connect().create(spec)
+    click.echo(response.network_id)
+    warn(response.warnings, "WARNING: ")
     if unused := unused_options(spec):
         click.echo(f"WARNING: these options are stored, but have no effect: {', '.join(unused)}", err=True)
 
@@ -197,7 +207,8 @@ def ls(
     quiet: bool,
 ) -> None:
     """List networks"""
-    found = options.connect().find(pb.Network, *filters_of(filters))
+    client, desired = options.connect(), list(filters_of(filters))
+    found = [*client.find(pb.Network, *desired), *config_networks(client, desired)]
     rows = [
         _row(network, truncate=not no_trunc)
         for network in sorted(found, key=lambda n: (natural_key(n.spec.name), n.id))
@@ -235,6 +246,9 @@ def inspect_network(
     from swarmlet.api.networks import takes_standalone_containers
 
     def fetch(client: Client, reference: str) -> dict[str, Any]:
+        return or_config_network(client, reference, partial(of_swarm, client, reference), network_resource)
+
+    def of_swarm(client: Client, reference: str) -> dict[str, Any]:
         found = client.get(pb.Network, reference)
         # The nodes know the containers that belong to no task.
         shown = network_resource(found, client.find(pb.Node) if takes_standalone_containers(found) else ())
@@ -264,7 +278,8 @@ def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
 
     def remove(reference: str) -> None:
         try:
-            client.remove(pb.Network, reference)
+            of_swarm = partial(client.remove, pb.Network, reference)
+            or_config_network(client, reference, of_swarm, partial(remove_config_network, client))
         except NotFound:
             if not force:
                 raise

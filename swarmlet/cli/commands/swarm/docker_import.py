@@ -18,6 +18,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networkresource import read_resource
 from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.client import Client
+from swarmlet.cli.commands.network.config_only import config_networks, create_config_network
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.registry_auth import registry_auth
 from swarmlet.cli.requests import kind_of, warn
@@ -36,6 +37,10 @@ class ImportedSpecs:
     networks: list[pb.NetworkSpec] = field(default_factory=list)
     configs: list[pb.ConfigSpec] = field(default_factory=list)
     services: list[pb.ServiceSpec] = field(default_factory=list)
+    config_networks: list[pb.NetworkSpec] = field(default_factory=list)
+    """Configuration-only networks, for this node alone."""
+    data_path_addr: str = ""
+    """Of the Docker node whose docker-state.json is in the input."""
 
 
 def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) -> None:
@@ -56,13 +61,32 @@ def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) 
         click.echo(f"Created {kind_of(spec)} {spec.name}")
         warn(getattr(response, "warnings", ()))
 
-    errors = failures_of(create, _missing(found.networks, client.find(pb.Network)))
+    def create_here(spec: pb.NetworkSpec) -> None:
+        create_config_network(client, spec)
+        click.echo(f"Created configuration network {spec.name} on this node")
+
+    _check_data_path(client, found.data_path_addr)
+    errors = failures_of(create_here, _missing(found.config_networks, config_networks(client)))
+    errors += failures_of(create, _missing(found.networks, client.find(pb.Network)))
     errors += failures_of(create, _missing(found.configs, client.find(pb.Config)))
     for kind in (pb.Network, pb.Secret, pb.Config):
         listed: Iterable[Any] = client.find(kind)
         ids |= {(kind_of(kind), each.spec.name): each.id for each in listed}
     errors += failures_of(create, _missing(found.services, client.find(pb.Service)))
     fail_with(errors)
+
+
+def _check_data_path(client: Client, of_docker: str) -> None:
+    """A node gets its data path when it enters a swarm, which is before the import."""
+    if not of_docker:
+        return
+    info = client.read(client.local.Info, pb.SwarmInfoRequest())
+    if not info.HasField("data_path") and info.node_addr != of_docker:
+        warning = (
+            f"Docker's node had the data path address {of_docker}, and this one has none: restart its daemon "
+            "with --data-path-addr, and give that flag to the nodes that join"
+        )
+        warn([warning], "WARNING: ")
 
 
 def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
@@ -93,7 +117,9 @@ def read(text: str) -> ImportedSpecs:
         networks = [each for each in objects if "Driver" in each]
         names = {network["Id"]: network["Name"] for network in networks}
         found.networks.extend(_network(each) for each in networks if _is_made_by_users(each))
+        found.config_networks.extend(read_resource(each) for each in networks if each.get("ConfigOnly"))
         for each in objects:
+            found.data_path_addr = each.get("DataPathAddr") or found.data_path_addr
             spec = each.get("Spec", {})
             if "TaskTemplate" in spec:
                 found.services.append(_service(spec, names))
@@ -114,6 +140,9 @@ def _objects(text: str) -> Iterator[dict[str, Any]]:
     decoder = json.JSONDecoder()
     while text := text.lstrip():
         some, end = decoder.raw_decode(text)
+        if isinstance(some, dict) and "AdvertiseAddr" in some:
+            # The engine's docker-state.json: no `inspect` shows the data path address.
+            some = [some]
         if not isinstance(some, list):
             raise TypeError("not a list")
         yield from some
@@ -121,6 +150,9 @@ def _objects(text: str) -> Iterator[dict[str, Any]]:
 
 
 def _network(shown: Mapping[str, Any]) -> pb.NetworkSpec:
+    if (shown.get("ConfigFrom") or {}).get("Network"):
+        # A node with a task on it shows the settings of its own configuration network.
+        return read_resource({**shown, "Options": None, "IPAM": None, "EnableIPv6": False})
     options = {key: value for key, value in (shown["Options"] or {}).items() if key != _VXLAN_OPTION}
     return read_resource({**shown, "Options": options, "IPAM": {"Config": shown["IPAM"]["Config"]}})
 

@@ -50,7 +50,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
     if task is None or not _is_sent(view, task):
         return None
     is_reachable = bool(entry.ports or entry.routes or entry.networks)
-    if not is_reachable and not any(a.addresses for a in task.networks_attachments):
+    if not is_reachable and not _on_overlays(task):
         return None
     return pb.TaskEndpoint(
         task_id=task.id,
@@ -98,7 +98,7 @@ def _own_routes(task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | No
 
 def takes_connections(task: pb.Task) -> bool:
     """Whether others may hold connections to the task."""
-    is_somewhere = bool(task.status.endpoint_addresses) or any(a.addresses for a in task.networks_attachments)
+    is_somewhere = bool(task.status.endpoint_addresses) or bool(_on_overlays(task))
     return task.status.state == pb.TASK_STATE_RUNNING and is_somewhere
 
 
@@ -134,17 +134,19 @@ def _may_be_sent(task: pb.Task) -> bool:
         return True
     # A task that is starting may call others, which must be able to answer; through ingress only a router.
     is_there = pb.TASK_STATE_ASSIGNED <= task.status.state < pb.TASK_STATE_RUNNING
-    return is_there and any(
-        a.addresses and (is_router(task) or not a.network.spec.ingress) for a in task.networks_attachments
-    )
+    return is_there and any(is_router(task) or not a.network.spec.ingress for a in _on_overlays(task))
 
 
 def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
     return (
         pb.TaskNetwork(network_id=a.network.id, addresses=a.addresses, aliases=a.aliases)
-        for a in task.networks_attachments
-        if a.addresses
+        for a in _on_overlays(task)
     )
+
+
+def _on_overlays(task: pb.Task) -> list[pb.NetworkAttachment]:
+    """Addresses on a LAN concern no other node."""
+    return [a for a in task.networks_attachments if a.addresses and not networks.is_node_local(a.network)]
 
 
 def _hostname_of(view: Tables, task: pb.Task) -> str:

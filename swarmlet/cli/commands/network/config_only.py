@@ -1,0 +1,55 @@
+"""Configuration-only networks in commands: they belong to the node's engine, not to the swarm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, TypeVar
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import DaemonError
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+T = TypeVar("T")
+
+
+def create_config_network(client: Client, spec: pb.NetworkSpec) -> pb.CreateNetworkResponse:
+    """Raises CliError."""
+    return client.once(client.local.CreateConfigNetwork, pb.CreateNetworkRequest(spec=spec))
+
+
+def remove_config_network(client: Client, network: pb.Network) -> None:
+    """Raises CliError."""
+    client.once(client.local.RemoveConfigNetwork, pb.RemoveNetworkRequest(network_id=network.id))
+
+
+def config_networks(client: Client, filters: Sequence[pb.Filter] = ()) -> Sequence[pb.Network]:
+    """None if the daemon or its engine cannot tell: the swarm's networks are shown all the same."""
+    from swarmlet.transport.ttrpc.blocking import CallFailed
+
+    request = pb.ListConfigNetworksRequest(filters=filters)
+    try:
+        return client.local.ListConfigNetworks(request, timeout=client.timeout_seconds).networks
+    except CallFailed:
+        return ()
+
+
+def or_config_network(
+    client: Client, reference: str, of_swarm: Callable[[], T], of_node: Callable[[pb.Network], T]
+) -> T:
+    """The result of `of_swarm`; if the daemon refuses that, of `of_node` for such a network of this node."""
+    from swarmlet.transport.ttrpc.blocking import StatusCode
+
+    try:
+        return of_swarm()
+    except DaemonError as error:
+        # Workers refuse whatever concerns the swarm.
+        if error.code not in (StatusCode.NOT_FOUND, StatusCode.FAILED_PRECONDITION):
+            raise
+        known = config_networks(client)
+        found = [each for each in known if each.spec.name == reference]
+        found = found or [each for each in known if reference and each.id.startswith(reference)]
+        if len(found) != 1:
+            raise
+        return of_node(found[0])

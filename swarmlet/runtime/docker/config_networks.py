@@ -1,0 +1,82 @@
+"""Configuration-only networks (`--config-only`): templates that one node's engine keeps.
+
+A network of the swarm with `config_from` takes its subnets and options from the template of that name on each
+node. They are copied: the engine's own `ConfigFrom` refuses the labels by which we know our networks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import AlreadyExists, NotFound
+from swarmlet.api.networkresource import network_resource, read_resource
+from swarmlet.api.networks import SCOPE_LOCAL
+from swarmlet.runtime.docker.api.engine import Engine
+
+NAMES_MAX = 256
+"""In a node's description."""
+
+
+def config_names(listed: Iterable[Mapping[str, Any]]) -> list[str]:
+    """For the node's description. `listed`: the engine's networks."""
+    return sorted(each["Name"] for each in listed if each.get("ConfigOnly"))[:NAMES_MAX]
+
+
+async def list_config_networks(engine: Engine) -> list[pb.Network]:
+    """Raises EngineRefused and EngineUnavailable, like the others here."""
+    return [_network(each) for each in await engine.call(APIClient.networks) if each.get("ConfigOnly")]
+
+
+async def create_config_network(engine: Engine, spec: pb.NetworkSpec) -> str:
+    """Returns its id. Raises AlreadyExists."""
+    if any(each["Name"] == spec.name for each in await engine.call(APIClient.networks)):
+        raise AlreadyExists(f"network with name {spec.name} already exists")
+    shown = network_resource(pb.Network(spec=spec))
+    keys = ("Name", "EnableIPv6", "IPAM", "Options", "Labels", "Internal", "Attachable", "Ingress")
+    return str((await engine.call(_create, {key: shown[key] for key in keys} | {"ConfigOnly": True}))["Id"])
+
+
+async def remove_config_network(engine: Engine, network_id: str) -> None:
+    """Raises NotFound, also for the engine's other networks."""
+    if all(each.id != network_id for each in await list_config_networks(engine)):
+        raise NotFound(f"network {network_id} not found")
+    await engine.call(APIClient.remove_network, network_id)
+
+
+async def with_configuration(engine: Engine, network: pb.Network) -> pb.Network:
+    """A copy of the network with the settings of this node's template. Raises NotFound."""
+    name = network.spec.config_from.network
+    template = next(
+        (each.spec for each in await list_config_networks(engine) if each.spec.name == name), None
+    )
+    if template is None:
+        raise NotFound(
+            f'network {network.spec.name} needs the configuration network "{name}", which this node lacks: '
+            f'create it here with "swarmlet network create --config-only --subnet ... {name}"'
+        )
+    configured = pb.Network()
+    configured.CopyFrom(network)
+    spec = configured.spec
+    spec.ipam_options.CopyFrom(template.ipam_options)
+    spec.driver_configuration.options.update(template.driver_configuration.options)
+    spec.ipv6_enabled = template.ipv6_enabled
+    spec.labels.update({**template.labels, **spec.labels})
+    return configured
+
+
+def _create(client: APIClient, body: Mapping[str, Any]) -> Any:
+    """The client's own `create_network` does not know ConfigOnly."""
+    return client._result(client._post_json(client._url("/networks/create"), data=body), json=True)  # type: ignore[attr-defined]
+
+
+def _network(entry: Mapping[str, Any]) -> pb.Network:
+    network = pb.Network(id=entry["Id"], spec=read_resource(entry))
+    network.spec.scope = SCOPE_LOCAL
+    with suppress(ValueError):
+        network.created_at.FromJsonString(entry.get("Created", ""))
+    return network
