@@ -7,6 +7,7 @@ of the host, which ends the tasks; after that, other tasks may have their addres
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -95,11 +96,18 @@ class TableMemory(Protocol):
 class TableFile:
     """Keeps the table for a daemon that starts while no manager answers. Errors are logged, not raised."""
 
-    def __init__(self, path: Path, boot_id: str) -> None:
+    def __init__(
+        self, path: Path, boot_id: str, otherwise: Callable[[], EndpointTable | None] = lambda: None
+    ) -> None:
+        """`otherwise` gives what is loaded if no table was saved since the host was booted."""
         self._path = path
+        self._otherwise = otherwise
         self._boot_id = boot_id.encode()[:_BOOT_ID_BYTES]
 
     def load(self) -> EndpointTable | None:
+        return self._read() or self._otherwise()
+
+    def _read(self) -> EndpointTable | None:
         try:
             content = self._path.read_bytes()
         except FileNotFoundError:

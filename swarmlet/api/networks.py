@@ -53,6 +53,12 @@ GATEWAY_BRIDGE = "docker_gwbridge"
 """The engine's network for containers whose other networks do not lead outside."""
 ENGINE_DRIVER = "swarmlet"
 """What a node's engine calls the driver of the cluster's networks, which the daemon serves."""
+ENGINE_IPAM_DRIVER = "swarmlet-ipam"
+"""Likewise, of the addresses on attachable networks."""
+ENGINE_IPAM_OPTION = "swarmlet.ipam"
+"""In the options of an engine's network that has that driver."""
+LEASES_MAX = 500
+"""Of one node: its description lists them, with their containers."""
 ENGINE_NETWORK_LABEL = "io.swarmlet.network"
 """On an engine's network: the id of the cluster's network that it stands for."""
 ENGINE_NETWORK_OPTION = "swarmlet.network"
@@ -157,18 +163,19 @@ def takes_standalone_containers(network: pb.Network) -> bool:
 
 def addresses_of(block: pb.NodeShare) -> tuple[str, ...]:
     """With prefix length, as tasks have them."""
-    return _addresses_in(block.ip_range, block.prefix_length)
+    found = _addresses_in(block.ip_range, block.prefix_length)
+    return tuple(each for each in found if each not in block.released) if block.released else found
+
+
+def standalone_addresses(node: pb.Node) -> list[tuple[str, str]]:
+    """The networks and addresses of the node's shares and leases, but for the IPv6 addresses of shares."""
+    shared = [(share.network_id, address) for share in node.shares for address in addresses_of(share)]
+    return shared + [(lease.network_id, lease.address) for lease in node.leases if lease.address]
 
 
 @functools.lru_cache(maxsize=_BLOCKS_REMEMBERED)
 def _addresses_in(ip_range: str, prefix_length: int) -> tuple[str, ...]:
     return tuple(f"{address}/{prefix_length}" for address in ipaddress.ip_network(ip_range))
-
-
-def ipv6_ranges(block: pb.NodeShare, network: pb.Network) -> str:
-    """Those of all of its subnets, for people."""
-    found = (ipv6_range(block, config) for config in ipam_configs(network))
-    return ", ".join(each for each in found if each) or "none"
 
 
 def ipv6_addresses_of(block: pb.NodeShare, network: pb.Network) -> list[str]:

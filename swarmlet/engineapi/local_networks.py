@@ -44,6 +44,9 @@ def as_the_swarms(local_network: Mapping[str, Any], known: Mapping[str, pb.Netwo
         if local_network.get("Driver") == networks.ENGINE_DRIVER
         else local_network.get("Driver")
     )
+    ipam = local_network.get("IPAM") or {}
+    if ipam.get("Driver") == networks.ENGINE_IPAM_DRIVER:
+        local_network = {**local_network, "IPAM": {**ipam, "Driver": networks.DEFAULT_IPAM, "Options": None}}
     return {
         **local_network,
         "Id": stands_for(local_network),

@@ -147,11 +147,11 @@ def _accepts(path: str) -> bool:
         return True
 
 
-def make_mounts(shares_disk: bool) -> None:
+def make_mounts(directory: Path, shares_disk: bool) -> None:
     """Mounts a private /run, and a /sys that shows this network namespace. Raises OSError.
 
     On the machine's own disk it also mounts a private /etc/docker: the files there are for the
-    machine's engine.
+    machine's engine. Its plugins' specs are kept in the host's `directory`, since they outlive a boot.
 
     A new sysfs hides the control groups that are mounted below the old one.
     """
@@ -171,6 +171,9 @@ def make_mounts(shares_disk: bool) -> None:
     if shares_disk:
         Path("/etc/docker").mkdir(exist_ok=True)
         mounts.mount("tmpfs", "/etc/docker", "mode=755")
+        for plugins in (directory / "plugins", Path("/etc/docker/plugins")):
+            plugins.mkdir(exist_ok=True)
+        mounts.bind(str(directory / "plugins"), "/etc/docker/plugins")
 
 
 def _log(text: str) -> None:
@@ -190,7 +193,7 @@ def main(directory: Path) -> int:
     try:
         plan = Plan.load(directory)
         socket.sethostname(plan.hostname)
-        make_mounts(plan.shares_disk)
+        make_mounts(directory, plan.shares_disk)
         # A namespace begins with the machine's settings; an engine that finds forwarding off,
         # as on a host that boots, also sets up the packet filter for it.
         Path("/proc/sys/net/ipv4/ip_forward").write_text("0")

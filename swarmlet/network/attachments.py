@@ -58,6 +58,8 @@ class Attachments:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._networks: dict[str, str] = {}
+        self._with_ipam: set[str] = set()
+        """The engine's networks that have our IPAM driver."""
         self._joined: dict[str, Endpoint] = {}
         self._writing = asyncio.Lock()
 
@@ -66,6 +68,7 @@ class Attachments:
         try:
             raw: Any = json.loads(self._path.read_text())
             networks = {str(key): str(value) for key, value in raw["networks"].items()}
+            with_ipam = set(raw.get("with_ipam", ()))
             services = raw.get("services", {})
             joined = [
                 Endpoint(**{"service_id": services.get(each["endpoint"], ""), **each})
@@ -84,12 +87,16 @@ class Attachments:
                 error=str(error),
             )
             return
-        self._networks = networks
+        self._networks, self._with_ipam = networks, with_ipam
         self._joined = {each.endpoint: each for each in joined}
 
     def network_of(self, engine_network: str) -> str | None:
         """The cluster network that a network of the engine stands for."""
         return self._networks.get(engine_network)
+
+    def has_ipam(self, network_id: str) -> bool:
+        """Whether the engine asks the daemon for addresses on that network, and keeps no count itself."""
+        return any(self._networks.get(each) == network_id for each in self._with_ipam)
 
     def get(self, endpoint: str) -> Endpoint | None:
         return self._joined.get(endpoint)
@@ -104,11 +111,14 @@ class Attachments:
             found[each.network_id].add(each.ip)
         return found
 
-    async def add_network(self, engine_network: str, network_id: str) -> None:
+    async def add_network(self, engine_network: str, network_id: str, *, has_ipam: bool = False) -> None:
         self._networks[engine_network] = network_id
+        if has_ipam:
+            self._with_ipam.add(engine_network)
         await self._save()
 
     async def remove_network(self, engine_network: str) -> None:
+        self._with_ipam.discard(engine_network)
         if self._networks.pop(engine_network, None) is not None:
             await self._save()
 
@@ -127,6 +137,7 @@ class Attachments:
             joined = [asdict(each) for each in self._joined.values()]
             # Apart from the records, because earlier versions cannot read one with an unknown key.
             services = {each["endpoint"]: each.pop("service_id") for each in joined}
-            content = {"networks": self._networks, "joined": joined, "services": services}
+            content: dict[str, object] = {"networks": self._networks, "joined": joined, "services": services}
+            content["with_ipam"] = sorted(self._with_ipam)
             text = json.dumps(content, indent=1).encode()
             await to_the_end(asyncio.to_thread(replace_file, self._path, [text]))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address
@@ -20,7 +20,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER
+from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
@@ -32,8 +32,10 @@ from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
+from swarmlet.network.plugin.address_book import AddressBook
 from swarmlet.network.plugin.driver import OverlayDriver
-from swarmlet.network.plugin.server import DIRECTORY, DockerPlugin
+from swarmlet.network.plugin.ipam import install_spec, remove_spec
+from swarmlet.network.plugin.server import DIRECTORY, IPAM_DRIVER, DockerPlugin
 from swarmlet.network.proxy.port_probes import needs_another_probe, put_right
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.reconciler import Reconciler
@@ -80,11 +82,14 @@ class KernelDataplane:
         balances_ipv6: bool = True,
         standalone_changed: Callable[[], None] = lambda: None,
         data_path: str = "",
+        plugin_specs: Path | None = None,
+        cut_off_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`address`: of this node; also for VXLAN packets, unless `data_path` names an address or interface.
         `state`: a file of its own, beside which it keeps others. `ports` publishes what the kernel does not.
         `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt, empty if it can.
-        `balances_ipv6`: whether the balancers take IPv6 services."""
+        `balances_ipv6`: whether the balancers take IPv6 services. `plugin_specs`: the engine's directory for
+        those; without it there is no IPAM driver. `cut_off_seconds`: for how long no manager has answered."""
         self._node_id = node_id
         self._address = address
         self._rng = rng
@@ -111,10 +116,29 @@ class KernelDataplane:
             balances_ipv6=balances_ipv6,
             data_path=self.data_path,
         )
-        self.driver = OverlayDriver(
-            attachments, overlays, self._sandboxes, self._reconciler, standalone_changed
+        self._addresses = AddressBook(
+            state.with_name("addresses"),
+            in_use=lambda: self.driver.addresses_in_use(),
+            may_shrink=attachments.has_ipam,
+            cut_off_seconds=cut_off_seconds,
+            changed=standalone_changed,
         )
-        self._plugin = DockerPlugin(self.driver, name=ENGINE_DRIVER, directory=plugins)
+        self.driver: OverlayDriver = OverlayDriver(
+            attachments,
+            overlays,
+            self._sandboxes,
+            self._reconciler,
+            standalone_changed,
+            self._addresses,
+            cut_off_seconds,
+        )
+        self._plugins = [
+            DockerPlugin(self.driver, name=ENGINE_DRIVER, directory=plugins),
+            DockerPlugin(self.driver, name=ENGINE_IPAM_DRIVER, kind=IPAM_DRIVER, directory=plugins),
+        ]
+        self._plugin_specs = plugin_specs
+        self.has_ipam = False
+        """Whether the engine's networks may use the IPAM driver."""
         self._background = TaskSet()
         self.repaired = self._reconciler.repaired
         """What other programs had changed in the kernel since the start, by kind: the kinds of
@@ -130,6 +154,7 @@ class KernelDataplane:
         as it is. `balancer`: the back end for published ports.
         """
         await asyncio.to_thread(self._attachments.load)
+        await asyncio.to_thread(self._addresses.load)
         if self.data_path is not None:
             await asyncio.to_thread(self.data_path.refresh)
         if remembered is not None:
@@ -137,11 +162,14 @@ class KernelDataplane:
         await self._sandboxes.read_nameservers()
         await self._ports.start(balancer)
         try:
-            await self._plugin.start()
+            for plugin in self._plugins:
+                await plugin.start()
         except BaseException:
-            await self._plugin.close()
+            await self._close_plugins()
             await self._overlays.close()
             raise
+        if self._plugin_specs is not None:
+            self.has_ipam = await asyncio.to_thread(install_spec, self._plugin_specs)
         for joined in self._attachments.all():
             if joined.sandbox and is_sandbox(Path(joined.sandbox)):
                 self._sandboxes.enter(joined)
@@ -154,7 +182,11 @@ class KernelDataplane:
     async def apply(self, table: EndpointTable) -> None:
         """As `ServiceProxy.apply`."""
         self._reconciler.table = table
-        await asyncio.gather(self._reconciler.sync(verify=False), self._ports.apply(table))
+        await asyncio.gather(
+            self._keep_addresses(self._addresses.update(table.networks)),
+            self._reconciler.sync(verify=False),
+            self._ports.apply(table),
+        )
         await self._sandboxes.wait_for_connections()
 
     def guests(self) -> Sequence[pb.Guest]:
@@ -173,8 +205,14 @@ class KernelDataplane:
 
     def describe(self, description: pb.NodeDescription) -> None:
         """Adds what the managers need to know besides the `guests`."""
+        self._addresses.describe(description)
         if self.data_path is not None:
             description.data_path.CopyFrom(self.data_path.described())
+
+    def table_after_reboot(self) -> EndpointTable | None:
+        """What still holds of earlier tables: the attachable networks, with nobody on them. Any thread."""
+        known = self._addresses.saved_networks()
+        return EndpointTable(networks=known) if known else None
 
     def task_addresses(self) -> set[tuple[str, str]]:
         """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
@@ -245,6 +283,8 @@ class KernelDataplane:
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""
         await self._reconciler.clear()
+        if self._plugin_specs is not None and self.has_ipam:
+            await asyncio.to_thread(remove_spec, self._plugin_specs)
 
     async def rest(self) -> None:
         """Stops the repairs: from here on, changes are made by a successor."""
@@ -252,10 +292,20 @@ class KernelDataplane:
 
     async def close(self) -> None:
         await self.rest()
-        await self._plugin.close()
+        await self._close_plugins()
         await self._sandboxes.close()
         await self._overlays.close()
         await self._ports.close()
+
+    async def _close_plugins(self) -> None:
+        await asyncio.gather(*(plugin.close() for plugin in self._plugins))
+
+    async def _keep_addresses(self, change: Awaitable[None]) -> None:
+        """A full disk must not keep the kernel from following the table."""
+        try:
+            await change
+        except OSError as error:
+            log.error("cannot save the addresses of containers", error=str(error))
 
     async def _follow(self, path: DataPath) -> None:
         while True:
@@ -272,7 +322,10 @@ class KernelDataplane:
             await asyncio.sleep(REPAIR_SECONDS)
             try:
                 await self.driver.forget_gone()
-                await self._plugin.stay_reachable()
+                for plugin in self._plugins:
+                    await plugin.stay_reachable()
+                if self._reconciler.table is not None:
+                    await self._keep_addresses(self._addresses.give_back())
                 await self._sandboxes.read_nameservers()
                 await self._reconciler.sync(verify=True)
             except (SwarmletError, OSError) as error:

@@ -23,6 +23,7 @@ from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.network.dns.metrics import Counts
+from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
@@ -84,6 +85,7 @@ def network_of(
     runtime: Runtime,
     *,
     standalone_changed: Callable[[], None] = lambda: None,
+    cut_off_seconds: Callable[[], float] = lambda: 0.0,
 ) -> NodeNetwork:
     """The network of a node in its swarm, with the files that it has in the state directory."""
     attachments = state.worker / "attachments.json"
@@ -97,6 +99,7 @@ def network_of(
         remembered=remembered_tables(state).load,
         dns_fallback=DnsFallback(attachments, state.worker / _ENDPOINTS),
         standalone_changed=standalone_changed,
+        cut_off_seconds=cut_off_seconds,
         desired_balancer=config.balancer,
     )
 
@@ -116,9 +119,11 @@ async def clear_host(membership: Membership, config: DaemonConfig, state: StateD
         await runtime.close()
 
 
-def remembered_tables(state: StateDir) -> TableFile:
-    """Where the agent saves the endpoint table."""
-    return TableFile(state.worker / _ENDPOINTS, BOOT_ID.read_text().strip())
+def remembered_tables(
+    state: StateDir, otherwise: Callable[[], EndpointTable | None] = lambda: None
+) -> TableFile:
+    """Where the agent saves the endpoint table. `otherwise`: as for `TableFile`."""
+    return TableFile(state.worker / _ENDPOINTS, BOOT_ID.read_text().strip(), otherwise)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -140,6 +145,8 @@ class NodeNetwork:
     dns_fallback: DnsFallback
     standalone_changed: Callable[[], None]
     """Called, once started, when `guests` or the engine's own description may have changed."""
+    cut_off_seconds: Callable[[], float] = lambda: 0.0
+    """For how long the node has had no session with the leader."""
     desired_balancer: str = "auto"
     without_overlays: str = field(init=False, default="")
     """Why tasks cannot be on overlay networks here; empty when they can."""
@@ -174,6 +181,7 @@ class NodeNetwork:
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
                 self.runtime.ingress_ipv6 = self._ingress_ipv6
+                self.runtime.networks.has_ipam = self._plane.has_ipam
                 self.runtime.overlay_key_use = self._plane.key_use
                 self.runtime.recovery.start(self._plane.task_addresses)
         if self.without_overlays:
@@ -204,6 +212,10 @@ class NodeNetwork:
         if self._plane is None or self._standalone_networks is None:
             return []
         return await self._standalone_networks.named(self._plane.guests())
+
+    def table_after_reboot(self) -> EndpointTable | None:
+        """Enough for the standalone containers here to start again while no manager answers."""
+        return None if self._plane is None else self._plane.table_after_reboot()
 
     def describe(self, description: pb.NodeDescription) -> None:
         """Adds what the managers need to know besides the `guests`."""
@@ -323,6 +335,8 @@ class NodeNetwork:
                 standalone_changed=self._engine_called,
                 balances_ipv6=balances_ipv6,
                 data_path=self.data_path,
+                plugin_specs=SPEC_DIRECTORY,
+                cut_off_seconds=self.cut_off_seconds,
             )
             remembered = await asyncio.to_thread(self.remembered)
             await plane.start(remembered, balancer=self.desired_balancer)

@@ -103,7 +103,12 @@ class SwarmNode:
         self._has_had_session = asyncio.Event()
         self._leader_generation = 0
         self.network = network_of(
-            membership, config, state, runtime, standalone_changed=lambda: self.agent.describe_again()
+            membership,
+            config,
+            state,
+            runtime,
+            standalone_changed=lambda: self.agent.describe_again(),
+            cut_off_seconds=lambda: self.agent.cut_off_seconds,
         )
         self._dial = Dialer(lambda: self.identity, AGENT_PROTOCOL)
         self._link = ManagerClient(
@@ -123,7 +128,7 @@ class SwarmNode:
             address=split_address(membership.advertise_addr)[0],
             boot_id=new_id(rng),
             journal=FileTaskStore(state.worker / "tasks"),
-            tables=remembered_tables(state),
+            tables=remembered_tables(state, self.network.table_after_reboot),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
             standalone_containers=self.network.guests,

@@ -221,6 +221,8 @@ class Tables:
                 "network": lambda n: [n.ingress.network.id] if n.HasField("ingress") else [],
                 "address": _addresses_of_node,
                 "share": lambda n: [(s.network_id, len(networks.addresses_of(s))) for s in n.shares],
+                "lease_network": lambda n: {lease.network_id for lease in n.leases},
+                "awaits_lease": lambda n: {True for lease in n.leases if lease.is_waiting},
                 "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
                 "share_network": lambda n: [s.network_id for s in n.shares],
@@ -418,7 +420,7 @@ def _addresses_of_task(task: pb.Task) -> list[tuple[str, str]]:
 
 def _addresses_of_node(node: pb.Node) -> list[tuple[str, str]]:
     own = [(node.ingress.network.id, address) for address in node.ingress.addresses]
-    return own + [(share.network_id, a) for share in node.shares for a in networks.addresses_of(share)]
+    return own + networks.standalone_addresses(node)
 
 
 def _secrets_of(spec: pb.ServiceSpec) -> list[str]:

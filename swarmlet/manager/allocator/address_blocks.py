@@ -3,7 +3,7 @@
 Called by the allocator. A standalone container is a container that does not belong to a task; its engine
 gives it an address at once, even if no manager can be reached, so each node needs a range of its own. Nodes
 get one each, as long as tasks and services keep at least half of the network. A node keeps its share until
-the node or the network is removed.
+the node or the network is removed, but for single addresses that others ask for (see `leases`).
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
 BLOCK_SIZES = (16, 8, 4, 2, 1)
-"""How many addresses of a network a node may have for its standalone containers; see `NodeShare`."""
+"""How many addresses of a network a node's share begins with; see `NodeShare`."""
 BOTH = (4, 6)
 
 
@@ -98,7 +98,18 @@ def is_held(view: Tables, network_id: str, address: str) -> bool:
 
 def shared(view: Tables, network_id: str) -> int:
     """How many addresses of the network are nodes' shares."""
-    return sum(size * view.nodes.count("share", (network_id, size)) for size in BLOCK_SIZES)
+    sizes = range(1, max(BLOCK_SIZES) + 1)
+    return sum(size * view.nodes.count("share", (network_id, size)) for size in sizes)
+
+
+def _leased(view: Tables, network_id: str) -> int:
+    """How many addresses of the pools are leased, in the family with more of them."""
+    leases = (lease for node in view.nodes.find("lease_network", network_id) for lease in node.leases)
+    counted = [
+        e.address for e in leases if e.network_id == network_id and e.address and not e.is_outside_pool
+    ]
+    of_ipv6 = sum(":" in address for address in counted)
+    return max(of_ipv6, len(counted) - of_ipv6)
 
 
 def _pools(network: pb.Network) -> Iterator[tuple[int, Pool]]:
@@ -120,19 +131,18 @@ def _held(view: Tables, network_id: str) -> int:
         + view.services.count("virtual_ip_network", network_id)
         + view.nodes.count("network", network_id)
         + shared(view, network_id)
+        + _leased(view, network_id)
     )
 
 
 def shared_by(tx: Transaction, network_id: str) -> frozenset[str]:
-    """The addresses in shares that the transaction makes: they do not move the start of the next search."""
-    found: set[str] = set()
-    for node in (change.object.node for change in tx.changes if change.object.node.shares):
-        old = tx.view.nodes.get(node.id)
-        known = old.shares if old is not None else ()
-        for block in node.shares:
-            if block.network_id == network_id and block not in known:
-                found.update(networks.addresses_of(block))
-    return frozenset(found)
+    """The addresses in shares and leases that the transaction makes: the next search may come to them."""
+    found: set[tuple[str, str]] = set()
+    for node in (change.object.node for change in tx.changes):
+        if node.shares or node.leases:
+            known = networks.standalone_addresses(tx.view.nodes.get(node.id) or pb.Node())
+            found.update(set(networks.standalone_addresses(node)).difference(known))
+    return frozenset(address for of, address in found if of == network_id)
 
 
 def given_by(tx: Transaction, network_id: str) -> frozenset[str]:

@@ -3,12 +3,13 @@
 Networks get a VXLAN id and subnets, services their ports and virtual IPs, tasks an address on each of their
 networks. Tasks then go from NEW to PENDING (`requirements`), most of them already when they are created. If
 something cannot be allocated, the tasks that wait for it say why. Addresses are free again when their task
-has ended or is gone. Nodes get their shares of attachable networks, see `address_blocks`.
+has ended or is gone. Nodes get their shares of attachable networks, see `address_blocks`,
+and single addresses on request, see `leases`.
 
 Keys are pairs of a kind and an id: "service", "network" (one to allocate), "users" (of a network that can be
 used from now on), "room" (a network that lost a user), "shares" (of a network, for nodes that lack theirs, or
-of one that is gone), "node"; and the kinds without an id: "ports" or "subnets" changed hands, and
-"predefined", the networks that every cluster has.
+of one that is gone), "node", "leases" (of a node); and the kinds without an id: "ports" or "subnets" changed
+hands, "recalls" may have ended, and "predefined", the networks that every cluster has.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.allocator import AllocationError, address_blocks, addresses
+from swarmlet.manager.allocator import AllocationError, address_blocks, addresses, leases
 from swarmlet.manager.allocator.ports import assigned_ports, has_ports
 from swarmlet.manager.allocator.requirements import (
     check_networks,
@@ -40,6 +41,7 @@ REQUEUE_NODE = timedelta(seconds=5)
 
 _PREDEFINED = ("predefined", "")
 _PORTS = ("ports", "")
+_RECALLS = ("recalls", "")
 _SUBNETS = ("subnets", "")
 
 
@@ -58,6 +60,7 @@ class Allocator:
             case pb.Network() as network:
                 yield from _keys_of_network(change, network)
             case pb.Node() as node:
+                yield from _keys_of_leases(change, node)
                 if change.new is None:
                     if node.HasField("ingress"):
                         yield "room", node.ingress.network.id
@@ -81,6 +84,8 @@ class Allocator:
         for node in view.nodes:
             if _has_networks(node):
                 yield "node", node.id
+            if leases.facts_of(node) is not None:
+                yield "leases", node.id
         for network_id in view.nodes.index_keys("share_network"):
             if view.networks.get(network_id) is None:
                 yield "shares", network_id
@@ -96,6 +101,10 @@ class Allocator:
                 return Plan(edits, requeue=now + REQUEUE_NODE if edits else None)
             case ("shares", str(network_id)):
                 return Plan(_plan_address_blocks(view, network_id))
+            case ("leases", str(node_id)):
+                return Plan(leases.plan_leases(view, node_id))
+            case ("recalls", _):
+                return Plan(others=[("leases", node.id) for node in view.nodes.find("awaits_lease", True)])
             case ("users", str(network_id)):
                 return Plan(others=list(_users(view, network_id)))
             case ("room", str(network_id)):
@@ -130,6 +139,18 @@ def _freed_by_service(change: Change) -> Iterator[Key]:
     for vip in old.endpoint.virtual_ips:
         if vip.network_id not in kept:
             yield "room", vip.network_id
+
+
+def _keys_of_leases(change: Change, node: pb.Node) -> Iterator[Key]:
+    if not change.differs(leases.facts_of):
+        return
+    yield "leases", node.id
+    yield _RECALLS
+    old, new = (
+        set(networks.standalone_addresses(each)) if isinstance(each, pb.Node) else set()
+        for each in (change.old, change.new)
+    )
+    yield from (("room", network_id) for network_id in sorted({of for of, _ in old - new}))
 
 
 def _keys_of_network(change: Change, network: pb.Network) -> Iterator[Key]:

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from swarmlet.api import pb
 from swarmlet.api.networks import IPNetwork
 
+IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+
 POOLS_REMEMBERED = 1000
 """How many pools are cached, since every address that is assigned needs one."""
 BLOCKS_MAX = 4096
@@ -37,6 +39,17 @@ class Pool:
     def address(self, place: int) -> str:
         """With prefix length."""
         return f"{self.subnet.network_address + self.first + place}/{self.subnet.prefixlen}"
+
+    def has(self, address: IPAddress) -> bool:
+        """Whether it is one of the assignable ones."""
+        is_within = address in self.subnet and self.first <= self._offset(address) <= self.last
+        return is_within and not self.is_reserved(address)
+
+    def is_reserved(self, address: IPAddress) -> bool:
+        return self._offset(address) in self.reserved
+
+    def _offset(self, address: IPAddress) -> int:
+        return int(address) - int(self.subnet.network_address)
 
     def next_free(self, start: int, is_taken: Callable[[str], bool]) -> int | None:
         """The first free place from `start` on, then from the beginning; None when all are taken.

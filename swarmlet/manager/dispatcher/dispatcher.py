@@ -267,9 +267,7 @@ class Dispatcher:
             entries.extend(task.service_id for task in self.store.view.tasks.find("node", node.id))
             entries.extend(standalone_containers.entry_ids(node))
         if change.differs(standalone_containers.facts_of):
-            entries.extend(
-                [*standalone_containers.entry_ids(change.old), *standalone_containers.entry_ids(change.new)]
-            )
+            entries.extend(standalone_containers.changed_entry_ids(change.old, change.new))
             if session is not None:
                 touched = (
                     *standalone_containers.networks_with(change.old),
@@ -305,7 +303,7 @@ class Dispatcher:
         for session in self.sessions:
             session.networks_changed([network.id])
         view = self.store.view
-        holders = view.nodes.find("share_network", network.id)
+        holders = view.nodes.find("guest_network", network.id)
         entries = [entry for node in holders for entry in standalone_containers.entry_ids(node)]
         return [*entries, *(service.id for service in view.services.find("network", network.id))]
 

@@ -14,7 +14,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.store.tables import Table
 
 ADDRESS_LENGTH_MAX = 256
-DESCRIPTION_BYTES_MAX = 128 << 10
+DESCRIPTION_BYTES_MAX = 512 << 10
 RESOURCE_MAX = 1 << 60
 UPDATES_MAX = 2_000
 """Of one report."""

@@ -7,7 +7,7 @@ a task are called standalone containers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Interface, IPv6Interface
@@ -27,9 +27,9 @@ from swarmlet.api.errors import (
 from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.plugin.address_book import AddressBook, Place
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
-from swarmlet.network.table import EndpointTable
 
 TABLE_TIMEOUT_SECONDS = 15.0
 """How long a container that is plugged in waits until the node is told of its network."""
@@ -53,7 +53,11 @@ class OverlayDriver:
     _sandboxes: Sandboxes
     _reconciler: Reconciler
     _standalone_changed: Callable[[], None]
+    _addresses: AddressBook
+    _cut_off_seconds: Callable[[], float]
     _unplaced_since: dict[str, float] = field(default_factory=dict)
+    _created: set[str] = field(default_factory=set)
+    """The endpoints that this process was told of."""
 
     async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
         """`options`: those that the network was created with."""
@@ -62,11 +66,23 @@ class OverlayDriver:
             raise InvalidArgument(
                 'create networks of this driver with "swarmlet network create", not with the engine'
             )
-        await self._attachments.add_network(engine_network, network_id)
+        has_ipam = networks.ENGINE_IPAM_OPTION in options
+        await self._attachments.add_network(engine_network, network_id, has_ipam=has_ipam)
 
     async def network_removed(self, engine_network: str) -> None:
         await self._attachments.remove_network(engine_network)
         self._standalone_changed()
+
+    async def choose_address(self, network_id: str, *, ipv6: bool) -> str:
+        """A free one for a standalone container, with prefix length."""
+        await self._until_synced(network_id)
+        return await self._addresses.choose(network_id, ipv6=ipv6)
+
+    async def address_released(self, network_id: str, ip: str) -> None:
+        self._addresses.forget_offer(network_id, ip)
+
+    def addresses_in_use(self) -> set[Place]:
+        return {(each.network_id, a) for each in self._present() for a in (each.address, each.address6) if a}
 
     async def attach(
         self,
@@ -86,8 +102,7 @@ class OverlayDriver:
             raise FailedPrecondition(self._reconciler.without_encryption)
         is_guest = not options.get(networks.ENGINE_TASK_OPTION)
         if is_guest:
-            await self._until_synced(network_id)
-            _admit(self._reconciler.table, network_id, address, address6)
+            await self._admit(network_id, endpoint, [str(each) for each in (address, address6) if each])
         # An engine that was killed assigns an address again without ever having released it.
         for other in self._attachments.all():
             if other.endpoint != endpoint and (other.network_id, other.ip) == (network_id, address.ip):
@@ -95,6 +110,7 @@ class OverlayDriver:
         asks = options.get(networks.NAMES_ONLY_OPTION) != "true"
         own6 = str(address6 or "")
         service_id = options.get(networks.ENGINE_SERVICE_OPTION, "")
+        self._created.add(endpoint)
         await self._attachments.put(
             Endpoint(endpoint, network_id, str(address), "", asks, is_guest, own6, service_id)
         )
@@ -108,7 +124,7 @@ class OverlayDriver:
         if joined is None:
             raise NotFound(f"endpoint {endpoint} was not created")
         await self._until_synced(joined.network_id)
-        if joined.is_guest:
+        if joined.is_guest and self._cut_off_seconds() < KNOWN_TIMEOUT_SECONDS:
             # Its packets and names lead nowhere until the other nodes know of it, and this node of them.
             # Without a manager, it reaches the containers that this node knows.
             await self._reconciler.until(lambda: self._reconciler.is_known(joined), KNOWN_TIMEOUT_SECONDS)
@@ -147,6 +163,7 @@ class OverlayDriver:
         await self._overlays.detach(joined.network_id, mac_of(joined.ip))
         # A call of `join` may have given it a sandbox meanwhile.
         await self._sandboxes.exit(self._attachments.get(endpoint) or joined)
+        self._created.discard(endpoint)
         await self._attachments.remove([endpoint])
         if joined.is_guest:
             self._standalone_changed()
@@ -176,41 +193,36 @@ class OverlayDriver:
         ):
             raise Unavailable(f"no manager has told this node of network {network_id} yet; try again")
 
+    async def _admit(self, network_id: str, endpoint: str, addresses: Sequence[str]) -> None:
+        """Returns when the node holds a standalone container's addresses, so that no other one has the same.
 
-def _admit(
-    table: EndpointTable | None,
-    network_id: str,
-    address: IPv4Interface,
-    address6: IPv6Interface | None,
-) -> None:
-    """A standalone container gets its address from its engine, out of the node's share of the network, which
-    the managers have set aside. Any other address is refused, so that no two containers in the cluster have
-    the same.
+        Raises NotFound when the managers do not know the network (any more), PermissionDenied, in Docker's
+        words, when it takes no standalone containers, and as `AddressBook.claim`.
+        """
+        await self._until_synced(network_id)
+        table = self._reconciler.table
+        network = table.networks.get(network_id) if table is not None else None
+        if network is None:
+            raise NotFound(f"network {network_id} not found")
+        name = network.spec.name
+        if not networks.takes_standalone_containers(network):
+            raise PermissionDenied(
+                f"Could not attach to network {name}: rpc error: code = PermissionDenied "
+                f"desc = network {name} not manually attachable"
+            )
+        for address in addresses:
+            await self._addresses.claim(network_id, address)
+        # An engine with its own IPAM has checked this, and knows better which containers it still has.
+        for other in self._present() if self._attachments.has_ipam(network_id) else ():
+            taken = [each for each in addresses if each in (other.address, other.address6)]
+            if taken and other.network_id == network_id and other.endpoint != endpoint:
+                raise FailedPrecondition(
+                    f"address {taken[0].partition('/')[0]} on network {name} is already in use by another "
+                    "container on this node"
+                )
 
-    Raises NotFound when the managers do not know the network (any more), PermissionDenied, in Docker's
-    words, when it takes no standalone containers, and FailedPrecondition for an address that the standalone
-    container cannot have."""
-    network = table.networks.get(network_id) if table is not None else None
-    if network is None:
-        raise NotFound(f"network {network_id} not found")
-    name = network.spec.name
-    if not networks.takes_standalone_containers(network):
-        raise PermissionDenied(
-            f"Could not attach to network {name}: rpc error: code = PermissionDenied "
-            f"desc = network {name} not manually attachable"
-        )
-    if not network.share.ip_range:
-        raise FailedPrecondition(
-            f"no available IPv4 addresses on network {name} for standalone containers on this node: "
-            "its subnet has no room for this node's share"
-        )
-    if str(address) not in networks.addresses_of(network.share):
-        raise FailedPrecondition(
-            f"address {address.ip} on network {name} is not in this node's share: "
-            f'choose one from {network.share.ip_range} with "--ip"'
-        )
-    if address6 is not None and str(address6) not in networks.ipv6_addresses_of(network.share, network):
-        raise FailedPrecondition(
-            f"address {address6.ip} on network {name} is not in this node's share: "
-            f'choose one from {networks.ipv6_ranges(network.share, network)} with "--ip6"'
-        )
+    def _present(self) -> Iterator[Endpoint]:
+        """Without those whose end the engine could not report, as before a reboot."""
+        for each in self._attachments.all():
+            if not self._sandboxes.is_gone(each.sandbox) if each.sandbox else each.endpoint in self._created:
+                yield each

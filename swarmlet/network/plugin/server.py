@@ -1,8 +1,7 @@
-"""The engine's network driver, served by the daemon in the engine's plugin directory.
+"""The engine's network driver and IPAM driver, served by the daemon in the engine's plugin directory.
 
 Translates Docker's plugin protocol (libnetwork's remote drivers) into calls of an `OverlayDriver`. The engine
-is the only intended client; anything else gets an error and does no harm. This is not an IPAM driver: an
-engine that boots before the daemon would wait half a minute for one.
+is the only intended client; anything else gets an error and does no harm.
 
 Nothing here may ask the engine anything: it holds its locks while it waits for an answer.
 """
@@ -22,15 +21,20 @@ import structlog
 from aiohttp import web
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
+from swarmlet.api.networks import ENGINE_NETWORK_OPTION
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.plugin.driver import OverlayDriver
 from swarmlet.transport.http import HttpServer, Response
 
 DIRECTORY = Path("/run/docker/plugins")
+NETWORK_DRIVER, IPAM_DRIVER = "NetworkDriver", "IpamDriver"
 _CONTENT_TYPE = "application/vnd.docker.plugins.v1.2+json"
 _GENERIC_OPTIONS = "com.docker.network.generic"
 _CONSTANT_RESPONSES: Mapping[str, Mapping[str, Any]] = {
-    "Plugin.Activate": {"Implements": ["NetworkDriver"]},
+    "IpamDriver.GetDefaultAddressSpaces": {
+        "LocalDefaultAddressSpace": "local",
+        "GlobalDefaultAddressSpace": "global",
+    },
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
     "NetworkDriver.EndpointOperInfo": {"Value": {}},
 }
@@ -50,8 +54,12 @@ log = structlog.get_logger(__name__)
 class DockerPlugin:
     """`start`, then `close`. One event loop."""
 
-    def __init__(self, host: OverlayDriver, *, name: str, directory: Path = DIRECTORY) -> None:
-        """`name`: how the engine's networks refer to the driver."""
+    def __init__(
+        self, host: OverlayDriver, *, name: str, kind: str = NETWORK_DRIVER, directory: Path = DIRECTORY
+    ) -> None:
+        """`name`: how the engine's networks refer to the driver. Each kind has its own: an engine that is
+        running remembers which kinds a plugin had before the daemon was upgraded."""
+        self._kind = kind
         self._host = host
         self._path = directory / f"{name}.sock"
         self._lock_path = directory / f"{name}.lock"
@@ -68,6 +76,9 @@ class DockerPlugin:
             "NetworkDriver.DeleteEndpoint": lambda asked: host.detach(_text(asked, "EndpointID")),
             "NetworkDriver.Join": self._join,
             "NetworkDriver.Leave": lambda asked: host.leave(_text(asked, "EndpointID")),
+            "IpamDriver.RequestPool": self._request_pool,
+            "IpamDriver.RequestAddress": self._request_address,
+            "IpamDriver.ReleaseAddress": self._release_address,
         }
 
     async def start(self) -> None:
@@ -102,6 +113,10 @@ class DockerPlugin:
     async def close(self) -> None:
         """May be called repeatedly, or without `start`. The engine's calls fail until the next start."""
         await self._stop_listening()
+        if self._inode and self._kind == IPAM_DRIVER:
+            # An engine that starts would wait for a socket that refuses; see `ipam.install_spec`.
+            self._inode = 0
+            self._path.unlink(missing_ok=True)
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -134,9 +149,13 @@ class DockerPlugin:
         except Exception as error:
             log.exception("a call from the engine failed", call=call)
             response = {"Err": f"swarmlet: {error!r}"}
+        if "Err" in response and self._kind == IPAM_DRIVER:
+            response = {"Error": response["Err"]}
         return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(response).encode()
 
     async def _respond(self, call: str, body: bytes) -> Json:
+        if call == "Plugin.Activate":
+            return {"Implements": [self._kind]}
         handle = self._calls.get(call)
         if handle is None:
             # Discovery, external connectivity, releases: there is nothing to do.
@@ -185,6 +204,26 @@ class DockerPlugin:
         interface = await self._host.join(_text(arguments, "EndpointID"), sandbox)
         # Without a gateway: the engine adds its own bridge for everything outside of the cluster.
         return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}}
+
+    # ---- the IPAM driver
+
+    async def _request_pool(self, arguments: Json) -> Json:
+        """The pool's id says all that later calls need."""
+        network_id = _texts(arguments.get("Options")).get(ENGINE_NETWORK_OPTION)
+        if not network_id:
+            raise InvalidArgument("this IPAM driver is only for the networks of the swarm")
+        subnet = _text(arguments, "Pool")
+        return {"PoolID": f"{network_id}/{subnet}", "Pool": subnet}
+
+    async def _request_address(self, arguments: Json) -> Json:
+        network_id, _, subnet = _text(arguments, "PoolID").partition("/")
+        if arguments.get("Address"):
+            return {"Address": f"{_text(arguments, 'Address')}/{subnet.partition('/')[2]}"}
+        return {"Address": await self._host.choose_address(network_id, ipv6=":" in subnet)}
+
+    async def _release_address(self, arguments: Json) -> None:
+        network_id = _text(arguments, "PoolID").partition("/")[0]
+        await self._host.address_released(network_id, _text(arguments, "Address"))
 
 
 def _text(arguments: Json, name: str) -> str:

@@ -86,6 +86,8 @@ class EngineNetworks:
         self.why_no_overlays = "the daemon has not set up overlay networks"
         """Why tasks cannot be on overlay networks; empty if they can."""
         self.why_no_encryption = ""
+        self.has_ipam = False
+        """Whether the daemon gives standalone containers their addresses; else the engine does."""
         self.offered: Mapping[str, pb.Network] = {}
         """By id: networks that are kept even without a task, for standalone containers (see
         `docker.standalone_containers`).
@@ -206,20 +208,31 @@ class EngineNetworks:
                     await self._remove(network_id)
 
     async def keep(self, network: pb.Network) -> bool:
-        """Creates the network with the node's share, or recreates it after a change.
+        """Creates the network for standalone containers, or recreates it after a change.
 
         False if it cannot be replaced yet, because it is in use.
         """
         async with self._locks[network.id]:
-            found = await self._entry(network.id)
+            found = await self._current_entry(network)
             if found is not None:
                 same_families = bool(found.get("EnableIPv6")) == _has_ipv6(network)
-                if same_families and _range_of(found) == _ip_range(network):
+                if same_families and (_has_ipam(found) or _range_of(found) == _ip_range(network)):
                     return True
                 if self._users.get(network.id) or not await self._remove(network.id):
                     return False
             await self._create(network)
             return True
+
+    async def _current_entry(self, network: pb.Network) -> Json | None:
+        """Like `_entry`, but first removes a network from before the IPAM driver if nothing runs on it."""
+        found = await self._entry(network.id)
+        if found is None or _has_ipam(found) or not self._uses_ipam(network):
+            return found
+        is_gone = not await self._containers_on(found["Name"]) and await self._remove_entry(found)
+        return None if is_gone else found
+
+    def _uses_ipam(self, network: pb.Network) -> bool:
+        return self.has_ipam and networks.takes_standalone_containers(network)
 
     async def drop(self, network_id: str) -> bool:
         """Removes a network that standalone containers may no longer join; False while it has containers."""
@@ -262,7 +275,7 @@ class EngineNetworks:
         if networks.is_encrypted(network) and self.why_no_encryption:
             raise TaskRejected(f"network {network.spec.name} is encrypted: {self.why_no_encryption}")
         async with self._locks[network.id]:
-            found = await self._entry(network.id)
+            found = await self._current_entry(network)
             name = str(found["Name"]) if found is not None else await self._create(network)
         if networks.is_node_local(network):
             settings: Json = {
@@ -311,7 +324,7 @@ class EngineNetworks:
         if any(each["Name"] == name for each in taken):
             name = f"{name}-{network.id[:_SHORT_ID]}"
         labels = {**network.spec.labels, NETWORK_LABEL: network.id, OWNER_LABEL: self._owner}
-        config = _config(self.offered.get(network.id, network))
+        config = _config(self.offered.get(network.id, network), with_ipam=self._uses_ipam(network))
         try:
             await self._engine.call(APIClient.create_network, name, labels=labels, **config)
         except EngineRefused as error:
@@ -372,7 +385,7 @@ def _attachments(task: pb.Task) -> list[pb.NetworkAttachment]:
     return [each for each in task.networks_attachments if each.network.id]
 
 
-def _config(network: pb.Network) -> Json:
+def _config(network: pb.Network, *, with_ipam: bool) -> Json:
     """Arguments of `APIClient.create_network`."""
     spec = network.spec
     configs, newer = _configs(network, 4), _configs(network, 6)
@@ -382,7 +395,7 @@ def _config(network: pb.Network) -> Json:
     pools = [
         {
             "Subnet": config.subnet,
-            "IPRange": ip_range or None,
+            "IPRange": None if with_ipam else ip_range or None,
             "Gateway": config.gateway.partition("/")[0] or None,
             "AuxiliaryAddresses": dict(config.auxiliary_addresses),
         }
@@ -403,6 +416,9 @@ def _config(network: pb.Network) -> Json:
             "Config": pools,
             "Options": dict(spec.ipam_options.driver.options),
         }
+    if with_ipam:
+        config["ipam"] |= {"Driver": networks.ENGINE_IPAM_DRIVER, "Options": dict(options)}
+        options[networks.ENGINE_IPAM_OPTION] = "true"
     return config
 
 
@@ -422,6 +438,10 @@ def _has_ipv6(network: pb.Network) -> bool:
 def _ip_range(network: pb.Network) -> str:
     """The range from which the engine gives addresses to containers without one; empty: the whole subnet."""
     return network.share.ip_range or next((config.ip_range for config in _configs(network, 4)), "")
+
+
+def _has_ipam(entry: Json) -> bool:
+    return (entry.get("IPAM") or {}).get("Driver") == networks.ENGINE_IPAM_DRIVER
 
 
 def _range_of(entry: Json) -> str:

@@ -1,7 +1,7 @@
 """Standalone containers: those on the cluster's networks that belong to no task ("docker run --network").
 
 Called by the node, through the docker runtime. The engine has each network that standalone containers may
-join for as long as the node knows that network, and assigns addresses from the node's share of it. The
+join for as long as the node knows that network, and gets their addresses from the daemon. The
 engine also provides the containers' names.
 """
 
@@ -119,7 +119,7 @@ class StandaloneNetworks:
         now = asyncio.get_running_loop().time()
         for network in list(self._made.offered.values()):
             known_seconds = now - self._known_since.get(network.id, now)
-            is_due = bool(network.share.ip_range) or known_seconds >= SHARE_SECONDS
+            is_due = self._made.has_ipam or bool(network.share.ip_range) or known_seconds >= SHARE_SECONDS
             if not is_due or not await self._keep_one(network):
                 is_done = False
         return is_done
@@ -135,7 +135,11 @@ class StandaloneNetworks:
     async def _send_request(self, network_id: str, requested: dict[str, pb.Guest]) -> None:
         for holder, place in (await self._made.on_network(network_id)).items():
             standalone = requested.get(str(place.get("EndpointID")))
-            if standalone is None:
+            # Only its name can change. Asking for each of hundreds again would take too long.
+            if standalone is None or (standalone.container_id, standalone.name) == (
+                holder,
+                place.get("Name"),
+            ):
                 continue
             found = pb.Guest()
             found.CopyFrom(standalone)

@@ -407,18 +407,17 @@ def check_addresses(cluster: Cluster) -> None:
     held += [(vip.network_id, vip.addr) for s in cluster.view.services for vip in s.endpoint.virtual_ips]
     held += [(n.ingress.network.id, a) for n in cluster.view.nodes for a in n.ingress.addresses]
     held += [
-        (share.network_id, f"{address}/{share.prefix_length}")
+        (network_id, address)
         for node in cluster.view.nodes
-        for share in node.shares
-        if cluster.view.networks.get(share.network_id) is not None
-        for address in ipaddress.ip_network(share.ip_range)
+        for network_id, address in networks.standalone_addresses(node)
+        if cluster.view.networks.get(network_id) is not None
     ]
     assert len(held) == len(set(held)), "an address is given twice"
     for network_id, text in set(held) - cluster.checked_addresses:
         cluster.checked_addresses.add((network_id, text))
         network = cluster.view.networks.get(network_id)
         address = ipaddress.ip_interface(text)
-        (config,) = [c for c in network.ipam_options.configs if c.subnet == str(address.network)]
+        (config,) = [c for c in networks.ipam_configs(network) if c.subnet == str(address.network)]
         ends = (address.network.network_address, address.network.broadcast_address)
         assert str(address.ip) != config.gateway
         assert address.version == 6 or address.ip not in ends

@@ -72,7 +72,7 @@ class NetworkAssignments:
         self._services: set[str] = set()
         """Those that the agent was told of because of the node's networks; not those told to all nodes."""
         self._networks: dict[str, tuple[pb.Network, bytes]] = {}
-        """What the agent was told: what all nodes are told of the network, and the node's own share."""
+        """What the agent was told: what all nodes are told of the network, and the node's own part."""
         self.on: set[str] = set()
         """The networks on which the node had a task or a standalone container when it was last told."""
         self._addresses_revision: int | None = None
@@ -195,14 +195,13 @@ class NetworkAssignments:
                 if self._networks.pop(network_id, None) is not None:
                     assignments.removed_network_ids.append(network_id)
                 continue
-            shown, block = self._source.networks.get(network_id), self._share(view, network_id)
-            if shown is None or self._networks.get(network_id) == (shown, block):
+            shown, own = self._source.networks.get(network_id), self._own_part(view, network_id)
+            if shown is None or self._networks.get(network_id) == (shown, own):
                 continue
-            self._networks[network_id] = shown, block
+            self._networks[network_id] = shown, own
             sent = assignments.networks.add()
             sent.CopyFrom(shown)
-            if block:
-                sent.share.MergeFromString(block)
+            sent.MergeFromString(own)
         return changed
 
     def _send_overlay_keys(self, assignments: pb.Assignments) -> None:
@@ -214,11 +213,12 @@ class NetworkAssignments:
             assignments.overlay_keys.MergeFromString(desired)
             assignments.overlay_keys.SetInParent()
 
-    def _share(self, view: Tables, network_id: str) -> bytes:
-        own = view.nodes.get(self._node_id)
-        blocks = own.shares if own is not None else ()
-        block = next((block for block in blocks if block.network_id == network_id), None)
-        return b"" if block is None else block.SerializeToString()
+    def _own_part(self, view: Tables, network_id: str) -> bytes:
+        """The node's share and leases, as a part of the network."""
+        own = view.nodes.get(self._node_id) or pb.Node()
+        share = next((each for each in own.shares if each.network_id == network_id), None)
+        leases = [each for each in own.leases if each.network_id == network_id]
+        return pb.Network(share=share, leases=leases).SerializeToString()
 
     def _send_services(
         self, assignments: pb.Assignments, service_ids: Iterable[str], since: int

@@ -1,8 +1,8 @@
 """Standalone containers in the endpoint table: those on attachable networks that belong to no task.
 
 Used by the dispatcher. Each has an entry of its own, like a service with one endpoint and no virtual IP. A
-node's standalone containers count only if their addresses are in the node's own share, so no node can take
-over an address of another.
+node's standalone containers count only if their addresses are in the node's own share or leases, so no node
+can take over an address of another.
 """
 
 from __future__ import annotations
@@ -16,25 +16,37 @@ _SHORT_ID = 12
 
 
 def standalone_of(node: pb.Node) -> Iterator[pb.Guest]:
-    """The node's standalone containers with a valid address: at most one for each address of its shares."""
+    """The node's standalone containers with a valid address: at most one for each that it holds."""
     if not node.description.guests:
         return
-    free = {(share.network_id, a) for share in node.shares for a in networks.addresses_of(share)}
+    free = set(networks.standalone_addresses(node))
     for standalone in node.description.guests:
         place = (standalone.network_id, standalone.address)
-        if place in free:
+        if place in free and ":" not in standalone.address:
             free.remove(place)
             yield standalone
 
 
 def entry_ids(node: object) -> list[str]:
     """The ids of the entries of a node's standalone containers."""
+    return list(_by_entry(node))
+
+
+def changed_entry_ids(old: object, new: object) -> list[str]:
+    """Those that a change of a node concerns: it may have hundreds."""
+    before, after = _by_entry(old), _by_entry(new)
+    return [entry_id for entry_id in before | after if before.get(entry_id) != after.get(entry_id)]
+
+
+def _by_entry(node: object) -> dict[str, tuple[pb.Guest, bool]]:
+    """Each with whether its IPv6 address is leased."""
     if not isinstance(node, pb.Node):
-        return []
-    return [
-        f"{networks.STANDALONE_PREFIX}{node.id}/{standalone.endpoint_id}"
-        for standalone in standalone_of(node)
-    ]
+        return {}
+    leased = {lease.address for lease in node.leases}
+    return {
+        f"{networks.STANDALONE_PREFIX}{node.id}/{each.endpoint_id}": (each, each.address6 in leased)
+        for each in standalone_of(node)
+    }
 
 
 def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
@@ -61,7 +73,9 @@ def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
     endpoint = entry.endpoints.add(task_id=endpoint_id, node_id=node_id, state=pb.ENDPOINT_STATE_ACTIVE)
     place = endpoint.networks.add(network_id=standalone.network_id, addresses=[standalone.address])
     shares = [share for share in node.shares if share.network_id == network.id]
-    if any(standalone.address6 in networks.ipv6_addresses_of(share, network) for share in shares):
+    held = {address for share in shares for address in networks.ipv6_addresses_of(share, network)}
+    held.update(lease.address for lease in node.leases if lease.network_id == network.id)
+    if ":" in standalone.address6 and standalone.address6 in held:
         place.addresses.append(standalone.address6)
     return entry
 
@@ -76,11 +90,12 @@ def is_on(view: Tables, node_id: str, network_id: str) -> bool:
 
 def facts_of(node: pb.Node) -> object:
     """What the entries of a node's standalone containers, and what it is told of networks, depend on."""
-    return list(node.shares), list(node.description.guests)
+    return list(node.shares), list(node.leases), list(node.description.guests)
 
 
 def networks_with(node: object) -> Iterator[str]:
-    """The networks of which the node has a share, or says that it has standalone containers."""
+    """The networks of which the node has a share or a lease, or says that it has standalone containers."""
     if isinstance(node, pb.Node):
         yield from (share.network_id for share in node.shares)
+        yield from (lease.network_id for lease in node.leases)
         yield from (standalone.network_id for standalone in node.description.guests)

@@ -13,15 +13,20 @@ from unittest.mock import Mock
 import pytest
 
 from swarmlet.api import networks, pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
+from swarmlet.api.errors import InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.network import attachments, sandboxes
 from swarmlet.network.overlay_spec import OverlaySpec, Repairs
-from swarmlet.network.plugin import driver
+from swarmlet.network.plugin import address_book, driver
 from swarmlet.network.table import EndpointTable
 from tests.unit.network.endpoints import make_endpoint, make_network, make_service
 from tests.unit.network.overlaynode import ADDRESS, OPTIONS, Container, Node, make_table, node, until
 
 __all__ = ["node"]
+
+
+@pytest.fixture(autouse=True)
+def no_leader_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(address_book, "LEASE_TIMEOUT_SECONDS", 0.01)
 
 
 def remembered(node: Node) -> list[Any]:
@@ -248,7 +253,7 @@ async def test_a_guest_may_not_have_an_ipv6_address_of_others(node: Node) -> Non
     await plane.apply(table)
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
 
-    with pytest.raises(FailedPrecondition, match="choose one from fd00:1::ffff:ffff:a00:108/125"):
+    with pytest.raises(Unavailable, match="needs a manager to get address fd00:1::9"):
         await plane.driver.attach("engine1", "e1", ADDRESS, {}, IPv6Interface("fd00:1::9/64"))
 
     await plane.driver.attach("engine1", "e1", ADDRESS, {}, IPv6Interface("fd00:1::ffff:ffff:a00:109/64"))
@@ -260,8 +265,8 @@ async def test_a_guest_may_not_have_an_ipv6_address_of_others(node: Node) -> Non
     ("table", "reason"),
     [
         (make_table(), "network front not manually attachable"),
-        (guest_table(share=""), "no available IPv4 addresses on network front"),
-        (guest_table(share="10.0.1.16/29"), "address 10.0.1.9 on network front is not in this node's share"),
+        (guest_table(share=""), "needs a manager to get address 10.0.1.9 on network front"),
+        (guest_table(share="10.0.1.16/29"), "needs a manager to get address 10.0.1.9"),
     ],
 )
 async def test_a_guest_that_may_not_have_its_address_is_refused(
@@ -281,6 +286,7 @@ async def test_a_guest_is_plugged_in_when_the_managers_know_of_it(node: Node) ->
     plane = await node.plane(lambda: changes.append(plane.guests()))
     changes: list[Sequence[pb.Guest]] = []
     await plane.apply(guest_table())
+    changes.clear()
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
     await plane.driver.attach("engine1", "e1", ADDRESS, {})
     assert changes == [[pb.Guest(endpoint_id="e1", network_id="n1", address="10.0.1.9/24")]]

@@ -1,0 +1,204 @@
+"""Leases: single addresses for a node's standalone containers, beyond its share or chosen by a user.
+
+Called by the allocator. A node lists in its description the leases that it wants, and gives one back by
+leaving it out. An address that another node holds without using it is recalled. It stays that node's until it
+has said that it will not use it again, since nodes give out what they hold without asking.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from copy import deepcopy
+from typing import NamedTuple
+
+from swarmlet.api import networks, pb
+from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
+from swarmlet.manager.allocator import AllocationError, addresses
+from swarmlet.manager.allocator.pools import pool_of
+from swarmlet.manager.reconcile import Edit, edit
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+
+class _Obstacle(NamedTuple):
+    error: str
+    holder_id: str = ""
+    """The node that can release the address; empty: the refusal is final."""
+
+
+def facts_of(node: pb.Node) -> object:
+    """What the plans of a node's leases depend on, and those of nodes that wait for its addresses."""
+    description = node.description
+    if not (node.leases or description.lease_requests or any(share.recalled for share in node.shares)):
+        return None
+    lists = node.leases, node.shares, description.lease_requests, description.released_addresses
+    return [*map(list, lists), [(each.address, each.address6) for each in description.guests]]
+
+
+def plan_leases(view: Tables, node_id: str) -> list[Edit]:
+    node = view.nodes.get(node_id)
+    if node is None:
+        return []
+    edits = [_take_back(node_id)] if _without_released(node) != node else []
+    answers = {lease.id: lease for lease in node.leases}
+    for request in node.description.lease_requests[: networks.LEASES_MAX]:
+        answer = answers.get(request.id)
+        if answer is None or (answer.is_waiting and _has_news(view, request, answer)):
+            edits.append(_answer(node_id, request.id))
+    return edits
+
+
+def _has_news(view: Tables, request: pb.AddressLease, answer: pb.AddressLease) -> bool:
+    obstacle = _obstacle(view, request)
+    return obstacle is None or obstacle.error != answer.error
+
+
+@edit
+def _take_back(tx: Transaction, node_id: str) -> None:
+    node = tx.get(pb.Node, node_id)
+    if node is not None and (changed := _without_released(node)) != node:
+        tx.update(changed)
+
+
+def _without_released(node: pb.Node) -> pb.Node:
+    description, changed = node.description, deepcopy(node)
+    wanted = {request.id for request in description.lease_requests}
+    # A node that has lost its records, or runs an older version again, wants none of those in use.
+    used = {(each.network_id, a) for each in description.guests for a in (each.address, each.address6) if a}
+    del changed.leases[:]
+    changed.leases.extend(
+        lease for lease in node.leases if lease.id in wanted or (lease.network_id, lease.address) in used
+    )
+    released = {(each.network_id, each.address) for each in description.released_addresses}
+    for share in changed.shares:
+        share.released.extend(
+            [a for a in share.recalled if (share.network_id, a) in released and a not in share.released]
+        )
+    return changed
+
+
+@edit
+def _answer(tx: Transaction, node_id: str, request_id: str) -> None:
+    node = tx.get(pb.Node, node_id)
+    requests = node.description.lease_requests if node is not None else ()
+    request = next((each for each in requests if each.id == request_id), None)
+    if node is None or request is None:
+        return
+    if any(each.id == request_id and not each.is_waiting for each in node.leases):
+        return
+    answer = pb.AddressLease(id=request.id, network_id=request.network_id)
+    obstacle = _obstacle(tx.view, request)
+    if obstacle is None:
+        try:
+            _grant(tx, request, answer)
+        except AllocationError as error:
+            answer.error = str(error)
+    else:
+        answer.error, answer.is_waiting = obstacle.error, bool(obstacle.holder_id)
+        _recall(tx, obstacle.holder_id, request)
+    # Read again: it may be the holder itself.
+    with tx.edit(tx.get(pb.Node, node_id) or node) as changed:
+        others = [deepcopy(each) for each in changed.leases if each.id != request_id]
+        del changed.leases[:]
+        changed.leases.extend([*others, answer])
+
+
+def _grant(tx: Transaction, request: pb.AddressLease, answer: pb.AddressLease) -> None:
+    """Raises AllocationError."""
+    if not request.address:
+        (answer.address,) = _take_one(tx, request)
+        return
+    network = tx.get(pb.Network, request.network_id)
+    if network is None or request.address in addresses.given_by(tx, request.network_id):
+        raise AllocationError(f"address {request.address} has just been given to another container")
+    answer.address = request.address
+    address = ipaddress.ip_interface(request.address).ip
+    answer.is_outside_pool = not any(pool_of(each).has(address) for each in network.ipam_options.configs)
+    # So that a transaction that takes an address of the network at the same time is made again.
+    tx.update(network)
+
+
+def _take_one(tx: Transaction, request: pb.AddressLease) -> list[str]:
+    family = 6 if request.is_ipv6 else 4
+    taken = addresses.take(tx, request.network_id, [family])
+    if not taken:
+        raise AllocationError(f"network {request.network_id} has no IPv{family} subnet")
+    return taken
+
+
+def _recall(tx: Transaction, holder_id: str, request: pb.AddressLease) -> None:
+    holder = tx.get(pb.Node, holder_id) if holder_id else None
+    if holder is None:
+        return
+    changed = deepcopy(holder)
+    for lease in changed.leases:
+        if (lease.network_id, lease.address) == (request.network_id, request.address):
+            lease.is_recalled = True
+    for share in changed.shares:
+        is_in_it = share.network_id == request.network_id and request.address in networks.addresses_of(share)
+        if is_in_it and request.address not in share.recalled:
+            share.recalled.append(request.address)
+    if changed != holder:
+        tx.update(changed)
+
+
+def _obstacle(view: Tables, request: pb.AddressLease) -> _Obstacle | None:
+    network = view.networks.get(request.network_id)
+    if network is None or not networks.takes_standalone_containers(network):
+        return _Obstacle(f"network {request.network_id} not found")
+    if view.feature_level < NETWORK_OPTIONS_LEVEL:
+        return _Obstacle(
+            f"containers on network {network.spec.name} get only the addresses of their node's share until "
+            'all managers are upgraded; "swarmlet node ls" shows their versions'
+        )
+    if not request.address:
+        return None
+    found = next(_obstacles(view, network, request.address), None)
+    subject = f"address {request.address.partition('/')[0][:64]} on network {network.spec.name}"
+    return found and found._replace(error=f"{subject} {found.error}")
+
+
+def _obstacles(view: Tables, network: pb.Network, address: str) -> Iterator[_Obstacle]:
+    """With the ends of sentences."""
+    if reason := _why_not_assignable(network, address):
+        yield _Obstacle(reason)
+    place = network.id, address
+    for task in view.tasks.find("address", place):
+        yield _Obstacle(f"is already in use by task {task.name or task.id}")
+    for service in view.services.find("virtual_ip", place):
+        yield _Obstacle(f"is already in use by service {service.spec.name}")
+    for node in view.nodes.find("guest_network", network.id):
+        for guest in node.description.guests:
+            if place in ((guest.network_id, guest.address), (guest.network_id, guest.address6)):
+                name = guest.name or guest.endpoint_id[:12]
+                yield _Obstacle(f"is already in use by container {name} on node {node.description.hostname}")
+    for node in view.nodes.find("address", place):
+        yield _held_by(node)
+    for node in view.nodes.find("share_network", network.id) if ":" in address else ():
+        shares = (share for share in node.shares if share.network_id == network.id)
+        if any(address in networks.ipv6_addresses_of(share, network) for share in shares):
+            yield _Obstacle(f"is set aside for the containers of node {node.description.hostname}")
+
+
+def _held_by(node: pb.Node) -> _Obstacle:
+    held = f"is set aside for the containers of node {node.description.hostname}"
+    if node.status.state == pb.NODE_STATE_DOWN:
+        return _Obstacle(f"{held}, which is down: choose another address, or start or remove that node")
+    if node.description.feature_level < NETWORK_OPTIONS_LEVEL:
+        return _Obstacle(f"{held}, which has an older version: choose another address, or upgrade that node")
+    return _Obstacle(f"{held}, which has not released it: choose another address", node.id)
+
+
+def _why_not_assignable(network: pb.Network, text: str) -> str:
+    try:
+        address = ipaddress.ip_interface(text)
+    except ValueError:
+        return "is not valid"
+    for config in network.ipam_options.configs:
+        if config.subnet == str(address.network) and text == str(address):
+            whole = pb.IPAMConfig(
+                subnet=config.subnet, gateway=config.gateway, auxiliary_addresses=config.auxiliary_addresses
+            )
+            return "is reserved" if pool_of(whole).is_reserved(address.ip) else ""
+    return "is in none of its subnets"

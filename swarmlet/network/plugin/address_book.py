@@ -1,0 +1,227 @@
+"""The addresses that this node may give to standalone containers: its shares of networks, and its leases.
+
+When a share is used up, or a user asks for another address, the node asks the leader for a lease in its
+description (see `manager.allocator.leases`). Everything is on disk before it is used, and before the leader
+hears that it was given back. So after a reboot the node knows what it holds, without any manager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Set
+from copy import deepcopy
+from pathlib import Path
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
+from swarmlet.util.files import replace_file
+from swarmlet.util.task_set import to_the_end
+
+LEASE_TIMEOUT_SECONDS = 15.0
+IDLE_SECONDS = 30.0
+"""How long an unused lease is kept: its container may be restarting."""
+OFFER_SECONDS = 30.0
+"""How long the engine may take to bring a container to the address that it was given."""
+
+Place = tuple[str, str]
+"""A network's id, and an address with prefix length."""
+
+log = structlog.get_logger(__name__)
+
+
+class AddressBook:
+    """One event loop. `load` first. Methods that wait raise OSError if the file cannot be written."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        in_use: Callable[[], Set[Place]],
+        may_shrink: Callable[[str], bool],
+        cut_off_seconds: Callable[[], float],
+        changed: Callable[[], None],
+    ) -> None:
+        """`in_use`: what containers have. `may_shrink`: whether the engine would keep away from an address
+        that leaves the share of that network. `changed` is called when `describe` has something new."""
+        self._path = path
+        self._in_use = in_use
+        self._may_shrink = may_shrink
+        self._cut_off_seconds = cut_off_seconds
+        self._changed = changed
+        self._networks: dict[str, pb.Network] = {}
+        self._leases: dict[str, pb.AddressLease] = {}
+        """Those that were granted, by id."""
+        self._requests: dict[str, pb.AddressLease] = {}
+        self._answers: dict[str, pb.AddressLease] = {}
+        self._answered = asyncio.Condition()
+        self._offered_until: dict[Place, float] = {}
+        self._idle_since: dict[str, float] = {}
+        self._saved = pb.AddressBook()
+        self._writing = asyncio.Lock()
+
+    def load(self) -> None:
+        """Blocking. If the file cannot be read, logs this and starts without any records."""
+        try:
+            self._saved = pb.AddressBook.FromString(self._path.read_bytes())
+        except FileNotFoundError:
+            return
+        except (OSError, DecodeError) as error:
+            log.error("cannot read the addresses of containers", path=str(self._path), error=str(error))
+        self._networks = {each.id: deepcopy(each) for each in self._saved.networks}
+        self._leases = {each.id: deepcopy(each) for each in self._saved.leases}
+
+    def saved_networks(self) -> dict[str, pb.Network]:
+        """The attachable networks as the managers last described them. Any thread."""
+        return {each.id: each for each in self._saved.networks}
+
+    def describe(self, description: pb.NodeDescription) -> None:
+        wanted = {**{each.id: each for each in self._saved.leases}, **self._leases, **self._requests}
+        del description.lease_requests[:], description.released_addresses[:]
+        description.lease_requests.extend(wanted.values())
+        description.released_addresses.extend(
+            pb.AddressLease(network_id=network.id, address=address)
+            for network in self._saved.networks
+            for address in network.share.released
+        )
+
+    async def update(self, known: Mapping[str, pb.Network]) -> None:
+        """Takes the networks of a new endpoint table, which have the leader's answers."""
+        attachable = [each for each in known.values() if networks.takes_standalone_containers(each)]
+        self._networks = {each.id: self._merged(each) for each in attachable}
+        self._answers = {lease.id: lease for each in attachable for lease in each.leases}
+        async with self._answered:
+            self._answered.notify_all()
+        await self.give_back()
+
+    async def choose(self, network_id: str, *, ipv6: bool) -> str:
+        """A free address for a new container. Raises SwarmletErrors with texts for its user."""
+        busy = self._busy()
+        free = (a for a in self._held(network_id, fixed=False) if (network_id, a) not in busy)
+        address = next((each for each in free if (":" in each) == ipv6), None)
+        if address is None:
+            return await self._lease(pb.AddressLease(network_id=network_id, is_ipv6=ipv6))
+        self._offer(network_id, address)
+        return address
+
+    async def claim(self, network_id: str, address: str) -> None:
+        """Returns when the node holds the address. Raises as `choose`."""
+        if address in self._held(network_id, fixed=True):
+            self._offer(network_id, address)
+        else:
+            await self._lease(pb.AddressLease(network_id=network_id, address=address, is_fixed=True))
+
+    def forget_offer(self, network_id: str, ip: str) -> None:
+        """The engine has no container at that address (any more)."""
+        offers = self._offered_until.items()
+        self._offered_until = {p: t for p, t in offers if (p[0], p[1].partition("/")[0]) != (network_id, ip)}
+
+    async def give_back(self) -> None:
+        """Gives up what is unused, and was recalled or has been unused for long. Call it now and then."""
+        if self._cut_off_seconds():
+            # Nobody would get it, and the node could not get it again.
+            self._idle_since.clear()
+        elif self._leases or any(each.share.recalled for each in self._networks.values()):
+            busy = self._busy()
+            self._drop_idle_leases(busy)
+            for network in self._networks.values():
+                share = network.share
+                idle = [a for a in share.recalled if a not in share.released and (network.id, a) not in busy]
+                if idle and self._may_shrink(network.id):
+                    share.released.extend(idle)
+        await self._save()
+
+    def _drop_idle_leases(self, busy: Set[Place]) -> None:
+        now = asyncio.get_running_loop().time()
+        idle = (each.id for each in self._leases.values() if (each.network_id, each.address) not in busy)
+        self._idle_since = {lease_id: self._idle_since.get(lease_id, now) for lease_id in idle}
+        for lease_id, since in self._idle_since.items():
+            # A leader that was restored from a backup may refuse what was granted before.
+            answer = self._answers.get(lease_id, pb.AddressLease())
+            if answer.is_recalled or answer.error or now - since >= IDLE_SECONDS:
+                del self._leases[lease_id]
+
+    def _merged(self, told: pb.Network) -> pb.Network:
+        """With what this node has released from its share, which the leader may not know yet."""
+        network = deepcopy(told)
+        network.ClearField("leases")
+        before = self._networks.get(told.id)
+        if before is not None and before.share.released and before.share.ip_range == told.share.ip_range:
+            del network.share.released[:]
+            network.share.released.extend(sorted({*before.share.released, *told.share.released}))
+        return network
+
+    def _held(self, network_id: str, *, fixed: bool) -> Iterator[str]:
+        """`fixed`: also the addresses that users have chosen, which wait for their own containers."""
+        network = self._networks.get(network_id)
+        if network is None:
+            raise NotFound(f"network {network_id} not found")
+        if network.share.ip_range:
+            yield from networks.addresses_of(network.share)
+            yield from networks.ipv6_addresses_of(network.share, network)
+        for lease in self._leases.values():
+            if lease.network_id == network_id and (fixed or not lease.is_fixed):
+                yield lease.address
+
+    def _busy(self) -> Set[Place]:
+        now = asyncio.get_running_loop().time()
+        self._offered_until = {place: until for place, until in self._offered_until.items() if until > now}
+        return self._offered_until.keys() | self._in_use()
+
+    def _offer(self, network_id: str, address: str) -> None:
+        self._offered_until[network_id, address] = asyncio.get_running_loop().time() + OFFER_SECONDS
+
+    async def _lease(self, request: pb.AddressLease) -> str:
+        name = self._networks[request.network_id].spec.name
+        if len(self._leases) + len(self._requests) >= networks.LEASES_MAX:
+            raise FailedPrecondition(
+                f"no more addresses on network {name}: the containers of one node can have "
+                f"{networks.LEASES_MAX} besides its shares"
+            )
+        request.id = secrets.token_hex(8)
+        self._requests[request.id] = request
+        self._changed()
+        try:
+            answer = await self._answer_to(request.id)
+            if answer is None:
+                what = (
+                    f"address {request.address.partition('/')[0]}" if request.address else "another address"
+                )
+                raise Unavailable(
+                    f"this node needs a manager to get {what} on network {name}, and none answers; managers "
+                    "of an older version cannot give any"
+                )
+            if answer.error:
+                raise FailedPrecondition(answer.error)
+            request.address = answer.address
+            self._leases[request.id] = request
+            self._offer(request.network_id, request.address)
+        finally:
+            del self._requests[request.id]
+            self._changed()
+        await self._save()
+        return request.address
+
+    async def _answer_to(self, request_id: str) -> pb.AddressLease | None:
+        """The leader's last word, if it says any in time."""
+
+        def is_final() -> bool:
+            return request_id in self._answers and not self._answers[request_id].is_waiting
+
+        try:
+            async with asyncio.timeout(LEASE_TIMEOUT_SECONDS - self._cut_off_seconds()), self._answered:
+                await self._answered.wait_for(is_final)
+        except TimeoutError:
+            log.info("no lease for a container in time", request=request_id)
+        return self._answers.get(request_id)
+
+    async def _save(self) -> None:
+        async with self._writing:
+            book = pb.AddressBook(networks=self._networks.values(), leases=self._leases.values())
+            if book != self._saved:
+                await to_the_end(asyncio.to_thread(replace_file, self._path, [book.SerializeToString()]))
+                self._saved = book
+                self._changed()
