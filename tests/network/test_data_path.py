@@ -43,7 +43,7 @@ ip -n router address add {address}/24 dev eth0; ip -n router link set eth0 up
 ip route add default via 172.30.9.1
 nsenter --net=/run/netns/router sh -ec '
   echo 1 >/proc/sys/net/ipv4/ip_forward
-  nft "table ip nat {{ chain out {{ type nat hook postrouting priority 100; oif eth0 masquerade random; }}; }}"'
+  nft "table ip nat {{ chain c {{ type nat hook postrouting priority 1; oif eth0 masquerade random; }}; }}"'
 """
 
 

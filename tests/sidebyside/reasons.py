@@ -61,7 +61,6 @@ REASONS: Final = (
 NOT_TRIED: Final = {
     "--credential-spec": "Windows alone has them, so the API refuses them",
     "--external-ca": "only refused here: there is no authority to ask",
-    "--data-path-addr": "refused, with the reason: nodes have one address",
     "--memory-swap": "of an API that no engine of Debian speaks",
     "--memory-swappiness": "the same",
     "--follow": "ends with its reader; tests/unit/engineapi/test_logs.py",

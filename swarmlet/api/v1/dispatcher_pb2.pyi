@@ -854,6 +854,34 @@ class Assignments(_message.Message):
 Global___Assignments: _TypeAlias = Assignments  # noqa: Y015
 
 @_typing.final
+class AddressBook(_message.Message):
+    """What a node keeps on its disk to give addresses to its guests, also without a manager."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]:
+        """The attachable ones, with the node's shares."""
+
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.AddressLease]: ...
+    def __init__(
+        self,
+        *,
+        networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
+        leases: _abc.Iterable[_objects_pb2.AddressLease] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "networks", b"networks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddressBook: _TypeAlias = AddressBook  # noqa: Y015
+
+@_typing.final
 class StatusConfirmation(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -26,9 +26,19 @@ from tests.unit.control.fakes import Desk
 class _Node(LocalSwarmServicer):
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._config_networks: list[pb.Network] = []
 
     async def Info(self, request: Any, context: Any) -> Any:
         return pb.SwarmInfoResponse(runtime=self._cluster.runtime)
+
+    async def CreateConfigNetwork(self, request: Any, context: Any) -> Any:
+        made = pb.Network(id=f"local-{request.spec.name}", spec=request.spec)
+        made.spec.driver_configuration.name, made.spec.scope = "null", "local"
+        self._config_networks.append(made)
+        return pb.CreateNetworkResponse(network_id=made.id)
+
+    async def ListConfigNetworks(self, request: Any, context: Any) -> Any:
+        return pb.ListNetworksResponse(networks=self._config_networks)
 
 
 class Cluster:

@@ -103,6 +103,9 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
         assert found is not None
         return found
 
+    async def ListConfigNetworks(self, request: Any, context: Any) -> Any:
+        return pb.ListNetworksResponse()
+
     async def CreateService(self, request: Any, context: Any) -> Any:
         await self._take("CreateService", request, context)
         self._daemon.services[SERVICE_ID] = pb.Service(

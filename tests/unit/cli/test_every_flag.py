@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_secret
 from tests.unit.cli.cluster import Cluster
@@ -23,6 +25,8 @@ CREATIONS = {
         --ipam-driver default --ipam-opt a=b new
         """,
         "--ingress new-ingress",
+        "--config-only --subnet 10.6.0.0/24 here",
+        "--driver macvlan --config-from here lan",
     ],
 }
 
@@ -30,6 +34,7 @@ CREATIONS = {
 @pytest.fixture
 def objects() -> Sequence[StoredObject]:
     return (
+        pb.Cluster(id="c1", feature_level=FEATURE_LEVEL),
         *(a_network(name, scope="swarm") for name in OBJECTS["networks"]),
         *(a_secret(name) for name in OBJECTS["secrets"]),
         *(a_config(name) for name in OBJECTS["configs"]),
@@ -58,8 +63,6 @@ def test_every_key_of_deploy_is_taken(cluster: Cluster) -> None:
         ("secret create --driver vault new", "secrets have no drivers"),
         ("service create --credential-spec file://web.json nginx", "for containers of Windows"),
         ("service update --credential-spec file://web.json web", "for containers of Windows"),
-        ("network create --config-from other new", "for networks of a single engine"),
-        ("network create --config-only new", "for networks of a single engine"),
     ],
 )
 def test_what_is_refused_is_told_why(cluster: Cluster, line: str, reason: str) -> None:

@@ -8,6 +8,7 @@ from swarmlet.api import pb
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.export import changed, describe
 from swarmlet.compose.project import Source, read
+from tests.unit.compose.projects import a_stack
 
 FILE = """
 services:
@@ -118,3 +119,18 @@ def test_an_entry_beside_a_new_one_keeps_what_no_file_can_say() -> None:
     assert changed({"Ports": [http]}, {"Ports": [http, https]}, present) == {
         "Ports": [{**http, "Source": "preserve"}, https]
     }
+
+
+def test_a_network_keeps_its_configuration_network() -> None:
+    stack = a_stack("""
+        services: {web: {image: nginx, networks: [lan]}}
+        networks: {lan: {driver: macvlan, x-swarmlet: {config_from: here}}}
+    """)
+    (spec,) = stack.networks
+    assert spec.config_from.network == "here"
+
+    described = describe(
+        "shop", [pb.Service(spec=stack.services[0])], [pb.Network(id=spec.name, spec=spec)], []
+    )
+
+    assert a_stack(described).networks == stack.networks

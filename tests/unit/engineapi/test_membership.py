@@ -19,6 +19,7 @@ async def test_swarm_is_made_with_all_that_its_spec_has() -> None:
         given = {
             "ListenAddr": "0.0.0.0:2377",
             "AdvertiseAddr": "10.0.0.1",
+            "DataPathAddr": "wg0",
             "DefaultAddrPool": ["10.9.0.0/16"],
             "SubnetSize": 26,
             "Availability": "drain",
@@ -29,6 +30,7 @@ async def test_swarm_is_made_with_all_that_its_spec_has() -> None:
 
         (requested,) = api.node.asked
         assert (requested.advertise_addr, requested.subnet_size) == ("10.0.0.1", 26)
+        assert requested.data_path_addr == "wg0"
         assert list(requested.default_addr_pool) == ["10.9.0.0/16"]
         assert requested.availability == pb.NODE_AVAILABILITY_DRAIN
         assert requested.snapshot_interval == 5000
@@ -100,7 +102,7 @@ async def test_errors_recommend_the_commands_that_the_client_has() -> None:
         ("join", {}, "at least 1 RemoteAddr is required to join"),
         ("join", {"RemoteAddrs": [1]}, "at least 1 RemoteAddr is required to join"),
         ("unlock", {"UnlockKey": 1}, "UnlockKey: expected a string"),
-        ("init", {"DataPathAddr": "eth1"}, "--data-path-addr is not implemented by swarmlet"),
+        ("init", {"DataPathAddr": 1}, "DataPathAddr: expected a string"),
         ("init", {"Availability": "maybe"}, "invalid Availability: "),
         ("init", {"Spec": "none"}, ""),
     ],

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.node.advertise import advertise_address, at_its_address
+from swarmlet.node.advertise import advertise_address, at_its_address, check_data_path, with_data_path
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
 
@@ -88,3 +88,24 @@ def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest
 def test_a_flag_that_is_no_address_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="advertise address"):
         at_its_address(BEFORE, config(advertise="nowhere"))
+
+
+@pytest.mark.parametrize("text", ["0.0.0.0", "127.0.0.1", "fd00::1", "10.0.0.1:4789", "10.0.0.300", "a b"])
+def test_a_data_path_is_an_ipv4_address_or_an_interface(text):
+    with pytest.raises(InvalidArgument, match="data path address must be a non-zero"):
+        check_data_path(text, may_appear=True)
+
+
+def test_only_the_daemons_flag_may_name_an_interface_that_is_not_there_yet():
+    check_data_path("later0", may_appear=True)
+
+    with pytest.raises(InvalidArgument, match='"later0" is not among the interfaces'):
+        check_data_path("later0")
+
+
+def test_a_data_path_is_kept_until_the_daemon_is_given_another(tmp_path):
+    config = DaemonConfig(state_dir=tmp_path, socket=tmp_path / "s", advertise_addr="192.0.2.1")
+    joined = with_data_path(Membership("node", "cluster", "192.0.2.1:2377"), "wg0", config)
+
+    assert at_its_address(joined, config).data_path_addr == "wg0"
+    assert at_its_address(joined, replace(config, data_path_addr="eth1")).data_path_addr == ""

@@ -367,3 +367,39 @@ async def test_a_network_stays_while_a_container_is_on_it_that_no_task_made() ->
         FailedPrecondition, match=r"^network front is in use by container probe on node host7$"
     ):
         await remove(make_desk(network, node), "front")
+
+
+@pytest.mark.parametrize(
+    ("level", "driver", "subnets", "reason"),
+    [
+        (2, pb.Driver(name="macvlan"), (), "--config-from needs feature level 3"),
+        (3, pb.Driver(name="overlay"), (), "use --config-from with the driver macvlan"),
+        (3, pb.Driver(name="macvlan"), ("192.0.2.0/24",), "user specified configurations are not supported"),
+        (3, pb.Driver(name="ipvlan", options={"parent": "eth0"}), (), "driver options are not supported"),
+    ],
+)
+async def test_a_network_that_cannot_use_a_configuration_network_is_refused(level, driver, subnets, reason):
+    spec = a_network_spec("lan", *subnets, driver_configuration=driver, config_from={"network": "here"})
+
+    with pytest.raises((FailedPrecondition, InvalidArgument), match=reason):
+        await create(make_desk(pb.Cluster(id="c1", feature_level=level)), spec)
+
+
+@pytest.mark.parametrize(
+    ("node_level", "subnets", "warning", "needed_level"),
+    [
+        (3, ("192.0.2.0/24",), "", 3),
+        (2, ("192.0.2.0/24",), "until all nodes are upgraded", 0),
+        (3, (), "create it with an IPv4 --subnet", 0),
+    ],
+)
+async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subnets, warning, needed_level):
+    node = a_node()
+    node.description.feature_level, node.description.engine.runtime = node_level, networks.ATTACHED_RUNTIME
+    desk = make_desk(node)
+    spec = a_network_spec("lan", *subnets, driver_configuration=pb.Driver(name="macvlan"))
+
+    response = await desk.control.create_network(pb.CreateNetworkRequest(spec=spec))
+
+    assert [warning in each for each in response.warnings] == [True] * bool(warning)
+    assert desk.store.view.networks.get(response.network_id).node_feature_level == needed_level

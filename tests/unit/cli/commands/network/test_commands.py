@@ -89,8 +89,7 @@ def test_create_leaves_it_to_the_cluster_which_drivers_there_are(daemon: FakeDae
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (["--config-only"], "configuration only networks are for networks of a single engine"),
-        (["--config-from", "x"], "configuration only networks are for networks of a single engine"),
+        (["--config-only", "--config-from", "x"], "cannot depend on another configuration network"),
         (["--ipv4=false"], "IPv4 cannot be disabled"),
         (["--gateway", "10.0.0.1"], "every ip-range or gateway must have a corresponding subnet"),
         (["--subnet", "10.0.0.0/24", "--gateway", "10.0.1.1"], "no matching subnet for gateway 10.0.1.1"),

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.commands.swarm.docker_import import read
 from swarmlet.cli.errors import CliError
@@ -125,3 +127,22 @@ def test_a_refused_object_does_not_keep_the_others_from_being_made(tmp_path: Pat
     assert done.exit_code == 1
     assert "failed to create service bad name: " in done.output
     assert [service.spec.name for service in cluster.view.services] == ["last"]
+
+
+def test_a_network_keeps_its_reference_to_each_nodes_configuration(tmp_path: Path) -> None:
+    settings = {"IPAM": {"Config": [{"Subnet": "192.0.2.0/24"}]}, "Options": {"parent": "eth0"}}
+    common = {**settings, "Labels": None, "Ingress": False}
+    here = {**common, "Id": "1", "Name": "here", "Driver": "null", "Scope": "local", "ConfigOnly": True}
+    lan = {**common, "Id": "2", "Name": "lan", "Driver": "macvlan", "Scope": "swarm"}
+    state = {"AdvertiseAddr": "192.0.2.1:2377", "DataPathAddr": "10.88.0.1"}
+    text = json.dumps([here, {**lan, "ConfigFrom": {"Network": "here"}}]) + json.dumps(state)
+    cluster = Cluster(tmp_path / "s.sock", make_desk(pb.Cluster(id="c1", feature_level=FEATURE_LEVEL)))
+
+    with served(cluster):
+        imported = cluster.run("swarm", "import", "-", input=text)
+        shown, template = json.loads(cluster.run("network", "inspect", "lan", "here").output)
+
+    assert imported.exit_code == 0, imported.output
+    assert "had the data path address 10.88.0.1" in imported.output
+    assert (shown["ConfigFrom"], shown["IPAM"]["Config"], shown["Options"]) == ({"Network": "here"}, [], None)
+    assert (template["ConfigOnly"], template["Options"]) == (True, {"parent": "eth0"})
