@@ -129,8 +129,7 @@ def test_a_network_keeps_its_configuration_network() -> None:
     (spec,) = stack.networks
     assert spec.config_from.network == "here"
 
-    described = describe(
-        "shop", [pb.Service(spec=stack.services[0])], [pb.Network(id=spec.name, spec=spec)], []
-    )
+    services = [pb.Service(spec=each) for each in stack.services.values()]
+    described = describe("shop", services, [pb.Network(id=spec.name, spec=spec)], [])
 
     assert a_stack(described).networks == stack.networks
