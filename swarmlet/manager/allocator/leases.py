@@ -32,8 +32,14 @@ def facts_of(node: pb.Node) -> object:
     description = node.description
     if not (node.leases or description.lease_requests or any(share.recalled for share in node.shares)):
         return None
-    lists = node.leases, node.shares, description.lease_requests, description.released_addresses
-    return [*map(list, lists), [(each.address, each.address6) for each in description.guests]]
+    used = [(each.address, each.address6) for each in description.guests]
+    return (
+        [*node.leases],
+        [*node.shares],
+        [*description.lease_requests],
+        [*description.released_addresses],
+        used,
+    )
 
 
 def plan_leases(view: Tables, node_id: str) -> list[Edit]:

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from swarmlet.api import pb
-from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_secret
 from tests.unit.cli.cluster import Cluster
@@ -34,7 +32,6 @@ CREATIONS = {
 @pytest.fixture
 def objects() -> Sequence[StoredObject]:
     return (
-        pb.Cluster(id="c1", feature_level=FEATURE_LEVEL),
         *(a_network(name, scope="swarm") for name in OBJECTS["networks"]),
         *(a_secret(name) for name in OBJECTS["secrets"]),
         *(a_config(name) for name in OBJECTS["configs"]),
