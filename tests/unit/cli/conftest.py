@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.cli.wait import convergence
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
@@ -33,6 +34,6 @@ def cluster(
     monkeypatch.setattr(convergence, "UPDATE_MONITOR_NS", 0)
     monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
-    found = Cluster(tmp_path / "s.sock", make_desk(a_cluster(), *objects))
+    found = Cluster(tmp_path / "s.sock", make_desk(a_cluster(feature_level=FEATURE_LEVEL), *objects))
     with served(found):
         yield found
