@@ -164,7 +164,7 @@ def captured(site, *nodes):
                     ports.update([int.from_bytes(packet[20:22]), int.from_bytes(packet[22:24])])
 
     for node in nodes:
-        with closing(Namespace(Path(f"/proc/{site.lab.daemon_pids(node)[0]}/ns/net"))) as namespace:
+        with closing(Namespace(Path(f"/proc/{min(site.lab.daemon_pids(node))}/ns/net"))) as namespace:
             sockets.append(namespace.call(listen))
     thread = threading.Thread(target=count)
     thread.start()
