@@ -52,4 +52,8 @@ def address_facts(node: pb.Node) -> object:
     """What other nodes are told of this node; None: nothing."""
     if not networks.is_attached(node):
         return None
-    return networks.data_path_address(node), list(node.ingress.addresses), node.description.engine.ingress_ipv6
+    return (
+        networks.data_path_address(node),
+        list(node.ingress.addresses),
+        node.description.engine.ingress_ipv6,
+    )
