@@ -2771,6 +2771,21 @@ class LocalSwarmStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.FromString,
                 _registered_method=True)
+        self.CreateConfigNetwork = channel.unary_unary(
+                '/swarmlet.v1.LocalSwarm/CreateConfigNetwork',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkResponse.FromString,
+                _registered_method=True)
+        self.ListConfigNetworks = channel.unary_unary(
+                '/swarmlet.v1.LocalSwarm/ListConfigNetworks',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListConfigNetworksRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListNetworksResponse.FromString,
+                _registered_method=True)
+        self.RemoveConfigNetwork = channel.unary_unary(
+                '/swarmlet.v1.LocalSwarm/RemoveConfigNetwork',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
+                _registered_method=True)
 
 
 class LocalSwarmServicer:
@@ -2826,6 +2841,25 @@ class LocalSwarmServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateConfigNetwork(self, request, context):
+        """Configuration-only networks belong to this node's engine, not to the swarm.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListConfigNetworks(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveConfigNetwork(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LocalSwarmServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -2868,6 +2902,21 @@ def add_LocalSwarmServicer_to_server(servicer, server):
                     servicer.OpenDashboard,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.SerializeToString,
+            ),
+            'CreateConfigNetwork': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateConfigNetwork,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkResponse.SerializeToString,
+            ),
+            'ListConfigNetworks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListConfigNetworks,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListConfigNetworksRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListNetworksResponse.SerializeToString,
+            ),
+            'RemoveConfigNetwork': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveConfigNetwork,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -3086,6 +3135,87 @@ class LocalSwarm:
             '/swarmlet.v1.LocalSwarm/OpenDashboard',
             swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateConfigNetwork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.LocalSwarm/CreateConfigNetwork',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListConfigNetworks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.LocalSwarm/ListConfigNetworks',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListConfigNetworksRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListNetworksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveConfigNetwork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.LocalSwarm/RemoveConfigNetwork',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -629,6 +629,10 @@ class LocalSwarmStub:
     Restore: _grpc.StreamUnaryMultiCallable[_control_pb2.RestoreRequest, _control_pb2.RestoreResponse]
     OpenDashboard: _grpc.UnaryUnaryMultiCallable[_control_pb2.OpenDashboardRequest, _control_pb2.OpenDashboardResponse]
     """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+    CreateConfigNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
+    """Configuration-only networks belong to this node's engine, not to the swarm."""
+    ListConfigNetworks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListConfigNetworksRequest, _control_pb2.ListNetworksResponse]
+    RemoveConfigNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]
 
 @_typing.type_check_only
 class LocalSwarmAsyncStub(LocalSwarmStub):
@@ -643,6 +647,10 @@ class LocalSwarmAsyncStub(LocalSwarmStub):
     Restore: _aio.StreamUnaryMultiCallable[_control_pb2.RestoreRequest, _control_pb2.RestoreResponse]  # type: ignore[assignment]
     OpenDashboard: _aio.UnaryUnaryMultiCallable[_control_pb2.OpenDashboardRequest, _control_pb2.OpenDashboardResponse]  # type: ignore[assignment]
     """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+    CreateConfigNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
+    """Configuration-only networks belong to this node's engine, not to the swarm."""
+    ListConfigNetworks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListConfigNetworksRequest, _control_pb2.ListNetworksResponse]  # type: ignore[assignment]
+    RemoveConfigNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]  # type: ignore[assignment]
 
 class LocalSwarmServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -702,6 +710,28 @@ class LocalSwarmServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.OpenDashboardResponse, _abc.Awaitable[_control_pb2.OpenDashboardResponse]]:
         """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+
+    @_abc_1.abstractmethod
+    def CreateConfigNetwork(
+        self,
+        request: _control_pb2.CreateNetworkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CreateNetworkResponse, _abc.Awaitable[_control_pb2.CreateNetworkResponse]]:
+        """Configuration-only networks belong to this node's engine, not to the swarm."""
+
+    @_abc_1.abstractmethod
+    def ListConfigNetworks(
+        self,
+        request: _control_pb2.ListConfigNetworksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListNetworksResponse, _abc.Awaitable[_control_pb2.ListNetworksResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveConfigNetwork(
+        self,
+        request: _control_pb2.RemoveNetworkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RemoveNetworkResponse, _abc.Awaitable[_control_pb2.RemoveNetworkResponse]]: ...
 
 def add_LocalSwarmServicer_to_server(servicer: LocalSwarmServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
