@@ -1,8 +1,8 @@
 """Who did what: adds authors, audit records and revisions to the leader's transactions.
 
 Nothing here lists operations. A change is recorded as the events that it causes (`event_mapping`); a call
-that causes none, by an event made from the operation's name. Of a request, only the name of its object is
-ever recorded, and of a command only its program: the rest may hold secrets.
+that causes none, by an event made from the operation's name. Of a request, only the name of its object and
+its switches are recorded, and of a command only its program: the rest may hold secrets.
 """
 
 from __future__ import annotations
@@ -211,6 +211,10 @@ def _add_record(entry: pb.Transaction, event: pb.Event, author: pb.Author, call:
         event.attributes[f"{AUTHOR}.node"] = author.node
     if call is not None:
         event.attributes["operation"] = call.operation.rpc
+        given = call.request.ListFields() if call.request is not None else []
+        if options := [each.name for each, value in given if value is True]:
+            # Such as "promote" or "force".
+            event.attributes["options"] = " ".join(options)
     event.actor_id = event.actor_id[:TEXT_LENGTH_MAX]
     event.attributes.update({name: text[:TEXT_LENGTH_MAX] for name, text in event.attributes.items()})
 
@@ -221,6 +225,8 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     if isinstance(request, pb.RecordExecRequest) and (task := view.tasks.get(request.task_id)) is not None:
         return _exec_event(view, task, request.program)
     action, _, kind = call.operation.name.partition("_")
+    # Docker has no events of tasks: what users do with one is an event of its service.
+    kind = "service" if kind == "task" else kind
     event = pb.Event(type=kind or "cluster", action=action)
     texts = _texts_of(request)
     name = next(filter(None, map(texts.get, _NAME_FIELDS)), "")

@@ -90,7 +90,15 @@ def _short(change: Difference) -> str:
     if path.startswith("Placement.Platforms") or path == "Labels[com.docker.stack.image]":
         return ""
     if item := _ITEM.search(path):
-        return f"{item[1].lower().removesuffix('s')} {item[2]}"
+        is_whole = item.end() == len(path)
+        how = (
+            " added"
+            if is_whole and change.old is None
+            else " removed"
+            if is_whole and change.new is None
+            else ""
+        )
+        return f"{item[1].lower().removesuffix('s')} {item[2]}{how}"
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", re.split(r"[.\[ ]", path)[0]).lower()
 
 

@@ -123,6 +123,8 @@ def _difference_lines(changes: Iterable[Difference], *, shows_variables: bool) -
             lines.append(("+", f"{name}: changed"))
         for sign, value in (("-", change.old), ("+", change.new)):
             if value is not None:
+                if not shows_variables:
+                    _hide(value)
                 lines.append((sign, f"{name}: {_HIDDEN if is_hidden else change.text_of(value)}"))
     return lines
 

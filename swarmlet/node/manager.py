@@ -64,7 +64,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.registry.tags import check_tag
-from swarmlet.store.authors import NODE
+from swarmlet.store.authors import NODE, acting_as, controller
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.transport.addresses import join_address, split_address
@@ -426,16 +426,20 @@ class Manager:
                     group.create_task(self._keeper.run(), name="managers")
                     group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
                     group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
-                    group.create_task(keep_moving(self.store, self._calls, self._now), name="volume moves")
+                    with acting_as(controller("volume-move")):
+                        group.create_task(
+                            keep_moving(self.store, self._calls, self._now), name="volume moves"
+                        )
                     group.create_task(keep_notifying(self._control, self._now), name="notifications")
                     follower = ImageFollower(self.store, self._control, self._check_tag, self._now)
                     group.create_task(follower.run(), name="images")
                     certificates = keep_certificates(self.store, self._authority, self._now)
-                    group.create_task(certificates, name="certificates")
+                    with acting_as(controller("certificates")):
+                        group.create_task(certificates, name="certificates")
                     group.create_task(self._control.runs.remove_abandoned(), name="one-off tasks")
                     self.controllers = [
-                        ReconcileLoop(self.store, controller, now=self._now)
-                        for controller in all_controllers(self.dispatcher.usage)
+                        ReconcileLoop(self.store, each, now=self._now)
+                        for each in all_controllers(self.dispatcher.usage)
                     ]
                     for loop in self.controllers:
                         group.create_task(loop.run(), name=loop.name)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
 from typing import TypeVar
 
 import structlog
@@ -49,7 +51,8 @@ class TimeSlicer:
         if not self._pieces:
             loop = asyncio.get_running_loop()
             loop.call_soon(self._turn, loop)
-        self._pieces.append(compute)
+        # In the caller's context, which has the author of its changes: one turn serves many callers.
+        self._pieces.append(partial(copy_context().run, compute))
 
     def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
         end = loop.time() + SHARED_SECONDS

@@ -285,7 +285,7 @@ async def test_the_history_of_a_service_names_authors_and_leads_back_to_a_revisi
         await page.sees('- Env[KEY]: "hunter2"')
         await page.sees("swarmlet service rollback --to 1 blog")
         await page.click("Roll back", within="dialog")
-        await page.sees("rollback to 1: image blog:2 -> blog:1, env KEY")
+        await page.sees("rollback to 1: image blog:2 -> blog:1, env KEY removed")
 
         await page.click("Events", within="nav")
         await page.sees(f"by link:{user}")

@@ -55,10 +55,10 @@ def test_who_changed_what_outlives_the_leader_restarts_and_the_loss_of_all_manag
         history, log = revisions(lab, follower), audit_log(lab, follower, "user")
         assert history == [
             f"1 {USER} created",
-            f"2 {USER} image web:1 -> web:2, env KEY",
+            f"2 {USER} image web:1 -> web:2, env KEY added",
             f"3 {USER} args, update config",
             "4 controller:auto-rollback rollback to 2: args, update config",
-            f"5 {USER} rollback to 1: image web:2 -> web:1, env KEY",
+            f"5 {USER} rollback to 1: image web:2 -> web:1, env KEY removed",
         ]
         assert lab.replicas("web") == "2/2"
         assert 'Image: "web:1" -> "web:2"' in lab.swarmlet("service", "history", "--revision", "2", "web")

@@ -8,7 +8,7 @@ import { clock, href, image, matches, Page, Filter, State, useQuery } from "./pa
 const KEPT = 10_000;
 const DAY = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const NOUNS = { node: "nodes", service: "services", network: "networks", secret: "files", config: "files" };
-const DONE = { create: "created", remove: "removed", update: "changed", export: "exported", import: "imported", move: "move begun", prune: "pruned" };
+const DONE = { create: "created", remove: "removed", update: "changed", run: "one-off task run", export: "exported", import: "imported", move: "move begun", prune: "pruned" };
 
 const VOLUME = { claim: "pinned to", release: "released from", abandon: "left behind on" };
 
@@ -56,6 +56,7 @@ export function said({ type, action, facts }) {
     .map((key) => change(key.slice(0, -4), facts[key.replace(/new$/, "old")], facts[key]))
     .filter(Boolean);
   if (facts.changed && !changes.length) changes.push(`changed ${facts.changed.replaceAll(" ", ", ")}`);
+  if (facts.options && !changes.length) changes.push(facts.options.replaceAll(" ", ", ").replaceAll("_", " "));
   const isBad = /(down|paused)$|^unreachable/m.test(changes.join("\n"));
   const detail = action === "update" && changes.length ? changes.join(", ") : (DONE[action] ?? action);
   return [facts.name, detail, isBad ? "warn" : action === "remove" ? "off" : "ok"];

@@ -21,6 +21,7 @@ from swarmlet.control.resources.access import PermittedControl
 from swarmlet.store import history as history_module
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store
+from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.verify import violations
 from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
@@ -197,6 +198,56 @@ async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
 
     assert list(map(brief, await recorded(desk))) == [("service", "update", "web", "controller:autoscaler")]
     assert [event.action for event in await history(desk)][-2:] == ["update", "die"]
+
+
+async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names():
+    desk = a_desk()
+    desk.store.pacer = TimeSlicer()
+
+    async def write(name):
+        with acting_as(controller(name)):
+            await desk.store.batch([lambda transaction: transaction.create(a_secret(name))])
+
+    await asyncio.gather(write("one"), write("two"))
+
+    assert [(e.attributes["name"], e.author.name) for e in await recorded(desk)] == [
+        ("one", "one"),
+        ("two", "two"),
+    ]
+
+
+async def test_the_switches_of_a_request_say_what_was_asked_for():
+    desk = a_desk(a_service("web"))
+    version = desk.store.applied_index
+
+    await as_ann(desk).update_service(
+        pb.UpdateServiceRequest(service_id="web", version=version, rebalance=True)
+    )
+
+    (event,) = await recorded(desk)
+    assert (*brief(event), event.attributes["options"]) == (
+        "service",
+        "update",
+        "web",
+        "user:ann",
+        "rebalance",
+    )
+
+
+async def test_hooks_are_recorded_with_their_service_and_without_their_secret():
+    service = a_service("web", follow_image_ns=60 * 10**9)
+    service.spec.task_template.container_spec.image = "web:1"
+    desk = a_desk(service)
+
+    hook = await as_ann(desk).create_webhook(pb.CreateWebhookRequest(service_id="web", digest=b"d" * 32))
+    await as_ann(desk).remove_webhook(pb.RemoveWebhookRequest(id=hook.id))
+
+    events = await recorded(desk)
+    assert [(e.type, e.action, e.attributes["service"]) for e in events] == [
+        ("webhook", "create", "web"),
+        ("webhook", "remove", "web"),
+    ]
+    assert all(b"d" * 32 not in event.SerializeToString() for event in events)
 
 
 async def test_events_are_chosen_by_author_but_never_by_a_label_of_that_name():

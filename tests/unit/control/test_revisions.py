@@ -43,7 +43,7 @@ async def test_changes_make_revisions_but_scaling_and_credentials_do_not():
 
     assert await summaries(desk) == {
         1: "created",
-        2: "image nginx:1 -> nginx:2, env PASSWORD, network front",
+        2: "image nginx:1 -> nginx:2, env PASSWORD added, network front added",
         3: "restart, update config",
     }
     assert all(b"login" not in entry.revision.SerializeToString() for entry in await entries(desk))
