@@ -285,7 +285,7 @@ class NodeNetwork:
                 await asyncio.to_thread(self.dns_fallback.take_over)
             except OSError as error:
                 log.warning("DNS for containers stops with this daemon", error=str(error))
-        await self._chosen.close()
+        await asyncio.gather(self._chosen.close(), self._task_ports.finish_ipv6())
         self._task_ports.close()
 
     def _engine_called(self) -> None:

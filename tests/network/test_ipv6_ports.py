@@ -9,6 +9,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from ipaddress import IPv4Interface
 from typing import TypeVar
@@ -24,7 +25,7 @@ from swarmlet.network.ingress.isolation import TargetPort, ingress_filter
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.routing_mesh import IngressNetwork, ingress_ports
 from swarmlet.network.netlink import namespaces
-from swarmlet.network.proxy import tcp
+from swarmlet.network.proxy import server, tcp
 from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
 from tests.network.hosts import TCP, UDP, Client, Host, again, can_make_namespaces, has_ipv6, ip_batch
@@ -238,6 +239,21 @@ def test_connections_to_a_task_that_is_gone_are_reset_and_so_are_new_ones(daemon
             shell(green, "nft delete table ip gone")
     with pytest.raises(ConnectionError):
         daemon.ask()
+
+
+def test_a_daemon_that_stops_refuses_new_clients_and_lets_open_connections_finish(daemon, monkeypatch):
+    monkeypatch.setattr(server, "DRAIN_SECONDS", 60)
+    daemon.publish("red")
+    with ThreadPoolExecutor() as background, daemon.built.client.connect(daemon.address, PORT) as held:
+        again(held)
+
+        stopping = background.submit(daemon.run, daemon.ports.close())
+
+        with pytest.raises(ConnectionError):
+            while not stopping.done():
+                daemon.ask()
+        assert again(held)[0] == "red"
+        assert not stopping.done()
 
 
 def test_clients_past_the_limit_are_reset(daemon, monkeypatch):

@@ -21,6 +21,7 @@ from swarmlet.lab import cluster, hosts
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import echo_server, traefik
+from tests.network.hosts import has_ipv6
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -71,11 +72,11 @@ class Site:
     def on(self, node, *command):
         return self.commands.lab("exec", node, "--", *command)
 
-    def connect(self, node="worker1"):
+    def connect(self, node="worker1", address_of=str):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         connection = http.client.HTTPConnection(SHOP)
-        plain = socket.create_connection((self.addresses[node], 443), timeout=60)
+        plain = socket.create_connection((address_of(self.addresses[node]), 443), timeout=60)
         connection.sock, connection.auto_open = context.wrap_socket(plain, server_hostname=SHOP), False
         return connection
 
@@ -117,8 +118,11 @@ def test_http_redirects_to_https(site):
     assert f"Location: https://{SHOP}/cart?item=1\n" in head
 
 
-def test_servers_see_the_clients_address_and_not_what_it_claims(site):
-    with closing(site.connect()) as connection:
+@pytest.mark.parametrize("address_of", [str, hosts.ipv6_of], ids=["IPv4", "IPv6"])
+def test_servers_see_the_clients_address_and_not_what_it_claims(site, address_of):
+    if address_of is not str and not has_ipv6():
+        pytest.skip("this machine has no IPv6")
+    with closing(site.connect(address_of=address_of)) as connection:
         connection.request("GET", "/", headers={"X-Forwarded-For": "192.0.2.1", "X-Real-Ip": "192.0.2.1"})
         seen = json.loads(connection.getresponse().read().splitlines()[1])
         own = connection.sock.getsockname()[0]

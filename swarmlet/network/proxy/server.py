@@ -79,6 +79,17 @@ async def listen(
     return server, server.sockets[0].getsockname()[1]
 
 
+async def until_idle(pools: Sequence[BackendPool]) -> None:
+    """Returns when the pools hold no connections, or after `backends.DRAIN_SECONDS`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DRAIN_SECONDS):
+            while pools:
+                # First, for connections that were just accepted.
+                await asyncio.sleep(_DRAIN_POLL_SECONDS)
+                if all(pool.is_idle for pool in pools):
+                    return
+
+
 class Place(NamedTuple):
     """A published port on one address of this host, or on all of a family."""
 
@@ -215,13 +226,7 @@ class Listeners:
         """As `close`, but open connections get `backends.DRAIN_SECONDS` to end."""
         for port in self._ports.values():
             port.stop_listening()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS):
-                while self._ports:
-                    # First, for connections that were just accepted.
-                    await asyncio.sleep(_DRAIN_POLL_SECONDS)
-                    if all(port.pool.is_idle for port in self._ports.values()):
-                        break
+        await until_idle([port.pool for port in self._ports.values()])
         self.close()
 
 

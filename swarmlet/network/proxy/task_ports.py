@@ -28,7 +28,7 @@ from swarmlet.api import pb
 from swarmlet.api.port_targets import ALL_IPV6, is_ipv6_only
 from swarmlet.network.proxy.backends import ANYWHERE, Backend, BackendPool, Dialer, PublishedPort, Route
 from swarmlet.network.proxy.port_probes import is_here, refusals
-from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen
+from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
 
 RELAY_PORTS = range(23000, 24000)
@@ -125,6 +125,11 @@ class TaskPorts:
         ipv6 = self._ipv6.pop(task_id, _Ipv6Side())
         ipv6.ports.clear()
         _release(ipv6.held)
+
+    async def finish_ipv6(self) -> None:
+        """Takes no more IPv6 clients, and gives their open connections a moment to end."""
+        await self.publish_ipv6(False)
+        await until_idle([pool for ipv6 in self._ipv6.values() for pool, _ in ipv6.ports])
 
     def close(self) -> None:
         for task_id in list(self._held):
