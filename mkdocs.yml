@@ -26,6 +26,7 @@ validation:
 nav:
   - Overview: index.md
   - First steps: first-steps.md
+  - From a laptop: remote.md
   - Concepts: concepts.md
   - Services:
       - Containers: containers.md

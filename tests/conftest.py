@@ -32,6 +32,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # For daemons outside of labs too: a route must never lead to a public authority, or to a lookup of its name.
 os.environ["SWARMLET_ACME_DIRECTORY"] = "none"
+# The user's current context may be a real swarm.
+os.environ["SWARMLET_CONFIG"] = os.devnull
+os.environ.pop("SWARMLET_CONTEXT", None)
 
 # With `rich` installed, drawing one logged traceback blocks the event loop of a test for most of a second.
 structlog.configure(

@@ -2,13 +2,15 @@
 # The root file system of a Debian release with a Docker Engine, for `swarmlet lab up --hosts --root`:
 #
 #   tools/debian_root.sh trixie          prints where it is, and makes it first if there is none
+#   tools/debian_root.sh trixie-server   a new server for tests of `node add`: with systemd, sshd and sudo;
+#                                        the packages of an engine are only in apt's cache
 #
 # It is kept outside of the checkout; remove it to have it made anew. Needs root and debootstrap. The
 # packages come from where apt has this machine's own.
 set -eu
-release=$1
+release=${1%-server}
 cache=/var/cache/swarmlet/debian
-root=$cache/$release
+root=$cache/$1
 
 fail() {
   echo "$*" >&2
@@ -25,7 +27,7 @@ if [ ! -d "$root" ]; then
   [ "$(id -u)" = 0 ] || fail "making a root file system needs root"
   command -v debootstrap >/dev/null || fail "not installed: debootstrap; on Debian \`apt-get install debootstrap\`"
   mkdir -p "$cache"
-  exec 9>"$cache/$release.lock"
+  exec 9>"$root.lock"
   flock 9
 fi
 if [ ! -d "$root" ]; then
@@ -35,11 +37,19 @@ if [ ! -d "$root" ]; then
   packages=docker.io,iptables,nftables,iproute2,python3-venv,ca-certificates
   # Until Debian 12 the engine's package has the client too.
   [ "$release" = bookworm ] || packages=$packages,docker-cli
+  [ "$release" = "$1" ] || packages=systemd,dbus,openssh-server,sudo,iproute2,python3,docker-cli
   rm -rf "$root.new"
   # In a mount namespace, with which everything that it mounts goes, also when it fails.
   unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root.new" "$from" \
-    >"$cache/$release.log" 2>&1 || fail "debootstrap failed: $(tail -n 3 "$cache/$release.log")"
+    >"$root.log" 2>&1 || fail "debootstrap failed: $(tail -n 3 "$root.log")"
   rm -rf "$root.new"/var/cache/apt/archives/*.deb "$root.new"/var/lib/apt/lists/*
+  if [ "$release" != "$1" ]; then
+    echo 'APT::Install-Recommends "false";' >"$root.new/etc/apt/apt.conf.d/no-recommends"
+    # This machine's apt, which knows the way to the mirror, on that root's files.
+    apt="apt-get -o Dir=$root.new -o Dir::State::status=$root.new/var/lib/dpkg/status --no-install-recommends"
+    { $apt update && $apt install -y --download-only docker.io python3-venv; } >>"$root.log" 2>&1 ||
+      fail "apt-get failed: $(tail -n 3 "$root.log")"
+  fi
   if [ "$release" = sid ]; then
     # What Docker Engine 29 has by itself: it refuses old clients, and containerd keeps its images.
     mkdir -p "$root.new/etc/docker"

@@ -1,4 +1,4 @@
-"""The connection to a daemon's local socket: calls, retries, and what the user sees when they fail.
+"""The connection to a daemon, at its socket or through ssh: calls, retries, and their errors.
 
 Every command that needs a daemon opens one `Client`. Reads and writes are repeated
 while the cluster has no leader or an outcome is unknown, until `--timeout` has passed,
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
-from swarmlet.cli.errors import CliError, DaemonError, NotFound
+from swarmlet.cli.errors import CannotConnect, CliError, DaemonError, NotFound
 from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from swarmlet.api.pb import Filter
     from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
+    from swarmlet.cli.remote.managers import Managers
+    from swarmlet.cli.remote.ssh import Destination
     from swarmlet.control.interface import Repeatable
 
     Request = Message | Iterator[Message]
@@ -48,15 +50,6 @@ Response = TypeVar("Response")
 Object = TypeVar("Object", bound="Message")
 
 
-class CannotConnect(CliError):
-    def __init__(self, address: Address) -> None:
-        text = f"Cannot connect to the swarmlet daemon at {address}. "
-        failure, _ = address.failure()
-        super().__init__(
-            f"{text}It has failed: {failure}" if failure else f"{text}Is the swarmlet daemon running?"
-        )
-
-
 class Address(NamedTuple):
     path: str
 
@@ -64,11 +57,11 @@ class Address(NamedTuple):
     def parse(cls, text: str) -> Address:
         """Parses `unix:///path` or a path. Raises CliError for anything else."""
         scheme, separator, rest = text.partition("://")
-        if separator and scheme != "unix":
-            raise CliError(f'unable to parse host "{text}": want unix:///path/to/socket or a path')
         path = (rest if separator else text.removeprefix("unix:")).rstrip("/")
-        if path in ("", "."):
-            raise CliError(f'unable to parse host "{text}": want unix:///path/to/socket or a path')
+        if (separator and scheme != "unix") or path in ("", "."):
+            raise CliError(
+                f'unable to parse host "{text}": want ssh://user@host, unix:///path/to/socket or a path'
+            )
         return cls(os.path.join(os.getcwd(), path))  # noqa: PTH109, PTH118 - pathlib takes longer than the call
 
     def __str__(self) -> str:
@@ -86,10 +79,15 @@ class Address(NamedTuple):
                     "run as root, or join the group that owns the socket"
                 ) from None
             except OSError:
-                raise CannotConnect(self) from None
+                raise self._cannot_connect() from None
         # systemd listens in the place of a daemon that has failed.
         if self._age_of(FAILURE_SUFFIX) is not None:
-            raise CannotConnect(self)
+            raise self._cannot_connect()
+
+    def _cannot_connect(self) -> CannotConnect:
+        failure, _ = self.failure()
+        reason = f"It has failed: {failure}" if failure else "Is the swarmlet daemon running?"
+        return CannotConnect(f"Cannot connect to the swarmlet daemon at {self}. {reason}")
 
     def await_restart(self, timeout_seconds: float) -> None:
         """Like `check`, but waits for a daemon that is being restarted."""
@@ -127,7 +125,7 @@ class Address(NamedTuple):
 class Client:
     """`control` and `local` are the generated stubs, for streams.
 
-    Each call has a connection of its own, so that there is nothing to close.
+    There is nothing to close: connections end with their call, or with the command.
     """
 
     def __init__(
@@ -140,16 +138,28 @@ class Client:
         answer_bytes_max: int | None,
     ) -> None:
         """Raises CannotConnect when no daemon listens or is starting. See `GlobalOptions`."""
-        self._address = Address.parse(host)
+        self._address: Address | Managers
+        if host.startswith("ssh://"):
+            from swarmlet.cli.remote import managers
+
+            self._address = managers.Managers(host)
+            channel = BlockingChannel(self._address.dial, answer_bytes_max=answer_bytes_max)
+        else:
+            self._address = Address.parse(host)
+            channel = BlockingChannel(self._address.path, answer_bytes_max=answer_bytes_max)
         self._address.await_restart(timeout_seconds)
         self.timeout_seconds = timeout_seconds
         self._is_patient = is_patient
         self._is_stale = stale
-        channel = BlockingChannel(self._address.path, answer_bytes_max=answer_bytes_max)
         services = control_pb2.DESCRIPTOR.services_by_name
         # The generated stubs only give the types: importing them, with gRPC, takes longer than the command.
         self.control = cast("ControlStub", Stub(channel, services["Control"]))
         self.local = cast("LocalSwarmStub", Stub(channel, services["LocalSwarm"]))
+
+    @property
+    def remote(self) -> Destination | None:
+        """The host that the last call went to, if that was through ssh."""
+        return None if isinstance(self._address, Address) else self._address.current
 
     def get(self, kind: type[Object], reference: str | None = None) -> Object:
         """The object with that name or id, or the only one: `get(pb.Cluster)`. Raises DaemonError."""

@@ -13,10 +13,11 @@ from __future__ import annotations
 import os
 import sys
 
-from swarmlet.cli.paths import default_host
+from swarmlet.cli import contexts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from _socket import socket
     from collections.abc import Iterable, Mapping, Sequence
 
 COMMANDS = {
@@ -32,7 +33,9 @@ SHELLS = frozenset({"bash", "zsh"})
 _SERVICE = "swarmlet.v1.Commands"
 _TIMEOUT_SECONDS = 2.0
 """The timeout for a daemon that does not answer at all; others decline after a second."""
+_SSH_TIMEOUT_SECONDS = 5.0
 _HEADER_BYTES = 10
+_FLAGS = {"-H": "host", "--host": "host", "-c": "context", "--context": "context"}
 
 
 def is_delegated(words: Sequence[str]) -> bool:
@@ -47,6 +50,7 @@ def _is_field(action: str) -> bool:
 
 def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
     """Whether the daemon ran the command, or completed the shell's line; the output is then printed."""
+    flags, words = _split(words)
     shell, _, instruction = environment.get("_SWARMLET_COMPLETE", "").partition("_")
     if instruction == "complete" and shell in SHELLS:
         line = (environment.get("COMP_WORDS", ""), environment.get("COMP_CWORD", ""))
@@ -58,7 +62,8 @@ def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
     if sys.stdout is None or sys.stdout.encoding.lower() != "utf-8":
         return False
     try:
-        printed = _fields(_call(environment.get("SWARMLET_HOST") or default_host(), method, request))
+        hosts, _ = contexts.choose(flags.get("host", ""), flags.get("context", ""), environment)
+        printed = _fields(_call(hosts, method, request))
         if 1 not in printed:
             return False
         for stream, text in ((sys.stdout, printed[1]), (sys.stderr, printed.get(2, b""))):
@@ -69,24 +74,54 @@ def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
     return True
 
 
-def _call(host: str, method: str, request: bytes) -> bytes:
-    """The response, empty if the call failed. Raises OSError or ValueError."""
+def _split(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
+    """The flag that names the daemon, if the line begins with one, and the rest."""
+    flag, equals, value = words[0].partition("=") if words else ("", "", "")
+    value, rest = (value, words[1:]) if equals else ("".join(words[1:2]), words[2:])
+    is_named = flag in _FLAGS and value and (not equals or flag.startswith("--"))
+    return ({_FLAGS[flag]: value}, rest) if is_named else ({}, words)
+
+
+def _connect(hosts: str) -> tuple[socket, bytes]:
+    """A connection, and the greeting that comes before the response. Raises OSError or ValueError."""
+    if hosts.startswith("ssh://"):
+        from swarmlet.cli.remote.relay import GREETING
+        from swarmlet.cli.remote.ssh import Destination
+
+        # Logging in is left to the program, which can explain a failure.
+        for host in filter(Destination.is_shared, [Destination(url) for url in hosts.split(",")]):
+            connection, _ = host.open(host.dial_command)
+            connection.settimeout(_SSH_TIMEOUT_SECONDS)
+            return connection, GREETING
+        raise OSError("no shared connection")
     # `socket` itself imports `enum` and more, which takes as long as all of this.
     from _socket import AF_UNIX, socket
 
-    call = _message([(1, _SERVICE), (2, method), (3, request)])
     connection = socket(AF_UNIX)
     try:
         connection.settimeout(_TIMEOUT_SECONDS)
-        connection.connect(host.removeprefix("unix://"))
+        connection.connect(hosts.removeprefix("unix://"))
+    except OSError:
+        connection.close()
+        raise
+    return connection, b""
+
+
+def _call(hosts: str, method: str, request: bytes) -> bytes:
+    """The response, empty if the call failed. Raises OSError or ValueError."""
+    call = _message([(1, _SERVICE), (2, method), (3, request)])
+    connection, greeting = _connect(hosts)
+    try:
         # The frame's header: its length, stream, type (a request), and that nothing follows.
         connection.sendall(len(call).to_bytes(4) + (1).to_bytes(4) + b"\1\1" + call)
         response = bytearray()
-        while len(response) < _HEADER_BYTES or len(response) < _HEADER_BYTES + int.from_bytes(response[:4]):
+        while greeting or len(response) < _HEADER_BYTES + int.from_bytes(response[:4]):
             some = connection.recv(1 << 18)
             if not some:
                 raise OSError("the connection was lost")
             response += some
+            if greeting and greeting in response:
+                response, greeting = response.partition(greeting)[2], b""
     finally:
         connection.close()
     return _fields(bytes(response[_HEADER_BYTES:])).get(2, b"")

@@ -18,6 +18,10 @@ class CliError(Exception):
     exit_code = 1
 
 
+class CannotConnect(CliError):
+    """No daemon was reached."""
+
+
 class DaemonError(CliError):
     """The daemon refused or failed; `code` is gRPC's."""
 

@@ -12,6 +12,11 @@ INTERRUPTED = 130
 def main() -> None:
     try:
         _open_closed_streams()
+        # What `-H ssh://` runs on the host. Not a command of click's, which is slow to import.
+        if sys.argv[1:3] == ["system", "dial-stdio"]:
+            from swarmlet.cli.remote.relay import relay
+
+            os._exit(relay(*sys.argv[3:4]))
         from swarmlet.cli.delegation import ran
 
         if ran(sys.argv[1:], os.environ):

@@ -1,4 +1,4 @@
-"""The default paths of the daemon's socket and state directory. Imports nothing slow."""
+"""The default paths of the daemon's socket and state, and of the user's settings. Imports nothing slow."""
 
 from __future__ import annotations
 
@@ -15,6 +15,11 @@ def default_host() -> str:
         return "unix:///run/swarmlet/swarmlet.sock"
     # Never below /tmp: another user could listen there first.
     return f"unix://{os.environ.get('XDG_RUNTIME_DIR') or default_state_dir()}/swarmlet.sock"
+
+
+def config_dir() -> str:
+    parent = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")  # noqa: PTH111
+    return os.environ.get("SWARMLET_CONFIG") or f"{parent}/swarmlet"
 
 
 def default_socket() -> Path:

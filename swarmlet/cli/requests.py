@@ -155,5 +155,6 @@ def complete(kind: str, ctx: click.Context, text: str) -> list[str]:
     if root.obj is not None:
         found = _names(root.obj, kind)
     else:
-        found = names_of(GlobalOptions(host=root.params.get("host") or "", timeout_seconds=2), kind)
+        host, context = (root.params.get(name) or "" for name in ("host", "context"))
+        found = names_of(GlobalOptions(host, timeout_seconds=2, context=context), kind)
     return [name for name in found if name.startswith(text)]

@@ -8,7 +8,6 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Lazy, Root
 from swarmlet.cli.framework.completion import words
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.paths import default_host
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 _COMMAND_GROUPS = {
@@ -16,6 +15,7 @@ _COMMAND_GROUPS = {
         "swarmlet.cli.commands.certificate", "certificate", "Manage the certificates of routes"
     ),
     "config": Lazy("swarmlet.cli.commands.secret_config", "config", "Manage Swarm configs"),
+    "context": Lazy("swarmlet.cli.commands.context", "context", "Manage contexts"),
     "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),
     "dashboard": Lazy("swarmlet.cli.commands.dashboard", "dashboard", "Open the dashboard in a browser"),
     "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
@@ -62,10 +62,15 @@ def _version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
 @click.option(
     "-H",
     "--host",
-    envvar="SWARMLET_HOST",
-    default=default_host,
-    metavar="socket",
-    help="Daemon to talk to: unix:///path or a path (env SWARMLET_HOST)",
+    metavar="string",
+    help="Daemon to talk to: ssh://[user@]host[:port], unix:///path or a path (env SWARMLET_HOST)",
+)
+@click.option(
+    "-c",
+    "--context",
+    default="",
+    metavar="string",
+    help='Context to use in place of the one set with "context use" (env SWARMLET_CONTEXT)',
 )
 @click.option(
     "--timeout",
@@ -87,13 +92,18 @@ def _version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     help="Print version",
 )
 @click.pass_context
-def cli(ctx: click.Context, host: str, timeout: int, stale: bool) -> None:
+def cli(ctx: click.Context, host: str | None, context: str, timeout: int, stale: bool) -> None:
     """Runs services on a cluster of hosts"""
     if ctx.obj is not None:
         # The daemon runs this command for a program, and has set the options.
         return
+    if host == "":
+        # As from a variable that is not set: the current context may be another swarm than was meant.
+        raise CliError('unable to parse host "": want ssh://user@host, unix:///path/to/socket or a path')
+    if host and context:
+        raise CliError("conflicting options: either specify --host or --context, not both")
     is_patient = ctx.get_parameter_source("timeout") is not click.core.ParameterSource.DEFAULT
-    ctx.obj = GlobalOptions(host=host, timeout_seconds=timeout / 1e9, is_patient=is_patient, stale=stale)
+    ctx.obj = GlobalOptions(host or "", timeout / 1e9, is_patient=is_patient, stale=stale, context=context)
 
 
 @cli.command("completion", usage="bash|zsh|fish", completes=words("bash", "zsh", "fish"))

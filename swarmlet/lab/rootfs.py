@@ -15,13 +15,12 @@ import os
 import shutil
 import subprocess
 import sys
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.install.wheels import dependencies
 from swarmlet.lab import hostroot
 
 CACHE = Path("/var/cache/swarmlet/lab")
@@ -66,7 +65,7 @@ def prepare(directory: Path) -> Root:
     Raises FailedPrecondition with what the root lacks, or with the error of `pip`.
     """
     python = _python_of(directory)
-    needs = sorted(_dependencies())
+    needs = sorted(dependencies())
     name = hashlib.sha256("\n".join(needs).encode()).hexdigest()[:12]
     environment = CACHE / f"python{python}-{name}"
     try:
@@ -78,17 +77,6 @@ def prepare(directory: Path) -> Root:
     except OSError as error:
         raise FailedPrecondition(f"cannot make a Python environment for hosts: {error}") from error
     return Root(directory, environment)
-
-
-def _dependencies() -> list[str]:
-    """A checkout's own list comes first: its installed metadata does not follow the code."""
-    try:
-        project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    except (OSError, KeyError):
-        project = {}
-    if project.get("name") == "swarmlet":
-        return list(project["dependencies"])
-    return [need for need in metadata.requires("swarmlet") or () if "extra ==" not in need]
 
 
 def _has(directory: Path, program: str) -> bool:

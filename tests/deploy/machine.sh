@@ -1,6 +1,7 @@
 #!/bin/sh
 # The first process of a machine with systemd: `sh machine.sh DIRECTORY NAME GROUP`, in network, mount, pid,
-# uts and ipc namespaces of its own. Its disk is this machine's; what it changes lies in DIRECTORY.
+# uts and ipc namespaces of its own. Its disk is this machine's, or the root file system that MACHINE_DISK
+# names; what it changes lies in DIRECTORY.
 set -eu
 directory=$1 name=$2 group=$3 root=$1/root
 
@@ -20,7 +21,7 @@ if [ "${4:-}" != inside ]; then
 fi
 
 mkdir -p "$directory/changes" "$directory/work" "$directory/docker" "$directory/containerd" "$root"
-mount -t overlay overlay "$root" -o "lowerdir=/,upperdir=$directory/changes,workdir=$directory/work"
+mount -t overlay overlay "$root" -o "lowerdir=${MACHINE_DISK:-/},upperdir=$directory/changes,workdir=$directory/work"
 
 mount -t proc proc "$root/proc"
 # Settings that are the kernel's are this machine's too: only those of the network can be changed.
@@ -69,7 +70,7 @@ if [ ! -e "$directory/installed" ]; then
   # Without an id it would be a first boot, at which Debian enables every service there is.
   tr -d - </proc/sys/kernel/random/uuid >"$root/etc/machine-id"
   # Nothing is fetched there, so what could be need not be read for every package.
-  rm -rf "$root"/var/lib/apt/lists/* "$root"/var/cache/apt/*.bin
+  [ -n "${MACHINE_DISK:-}" ] || rm -rf "$root"/var/lib/apt/lists/* "$root"/var/cache/apt/*.bin
   # Most of what a release brings is never run.
   printf '[install]\ncompile = no\n' >"$root/etc/pip.conf"
   # Would be read for every command that comes by SSH.

@@ -30,12 +30,13 @@ class Machines:
     log = "boot.log"
     """Of each machine, in its directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, disk: Path | None = None) -> None:
+        """`disk` is a root file system to use in place of this machine's."""
         self.directory = directory
         self._group = directory.name
         self._link = f"swd-{os.getpid()}"
         self._running: dict[str, subprocess.Popen[bytes]] = {}
-        self._marker = {**os.environ, "SWARMLET_MACHINES": str(directory)}
+        self._marker = {**os.environ, "SWARMLET_MACHINES": str(directory), "MACHINE_DISK": str(disk or "")}
         self.key = directory / "key"
         (directory / "wheels").mkdir()
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key], check=True)
@@ -109,9 +110,9 @@ class Machines:
 
 
 @contextmanager
-def machines_in_memory() -> Iterator[Machines]:
+def machines_in_memory(disk: Path | None = None) -> Iterator[Machines]:
     """None is booted yet. In memory, because whole systems are written and deleted again."""
-    machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/dev/shm")))
+    machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/dev/shm")), disk)
     try:
         yield machines
     finally:

@@ -44,23 +44,36 @@ def dashboard() -> None:
 @BoolFlag.option("--shell", default=None, help="Allow shells in tasks (default: to operators)")
 @click.pass_obj
 def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> None:
-    """Print a link that lets its bearer in, once and within five minutes"""
+    """Print a link that lets its bearer in, once and within five minutes
+
+    Through ssh it also opens a tunnel, and runs until you interrupt it.
+    """
     import getpass
     from socket import gethostname
+    from urllib.parse import urlsplit
 
     request = pb.OpenDashboardRequest(
         role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
     )
     client = options.connect()
     response = client.read(client.local.OpenDashboard, request)
-    click.echo(response.url)
+    link, tunnel = urlsplit(response.url), None
     notes = [f"The link works once, within the next {response.valid_seconds // 60} minutes."]
-    port = response.url.partition("://127.0.0.1:")[2].partition("/")[0]
-    if port:
-        notes.append(f"From another computer, first run: ssh -L {port}:127.0.0.1:{port} {gethostname()}")
+    if client.remote is not None:
+        from swarmlet.cli.remote.tunnel import Tunnel
+
+        tunnel = Tunnel(client.remote, link.netloc, link.port or 0)
+        link = link._replace(netloc=f"127.0.0.1:{tunnel.port}")
+        notes.append(f"The tunnel to {client.remote} stays open until you press Ctrl-C.")
+    elif link.hostname == "127.0.0.1":
+        forward = f"{link.port}:127.0.0.1:{link.port}"
+        notes.append(f"From another computer, first run: ssh -L {forward} {gethostname()}")
     if response.fingerprint:
         notes.append(f"SHA-256 fingerprint of the certificate: {response.fingerprint}")
+    click.echo(link.geturl())
     click.echo("\n".join(notes), err=True)
+    if tunnel is not None:
+        tunnel.serve()
 
 
 @dashboard.group("token", cls=Group)

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING
 import click
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.cli.commands.on_host import on_named_host
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.framework.flags import kernel_settings_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 
@@ -31,9 +33,8 @@ _dry_run_flag = BoolFlag.option("--dry-run", help="Show what would be done, and 
 )
 @_dry_run_flag
 @BoolFlag.option("-f", "--force", help="With --as-docker: restart the engine even if that stops containers")
-@BoolFlag.option(
-    "--no-kernel-settings", help="Leave modules and sysctls alone, as a host in a container must"
-)
+@kernel_settings_flag
+@on_named_host
 def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: bool) -> None:
     """Set up this host to run the daemon, and start it
 
@@ -64,6 +65,7 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
 @click.command("uninstall", cls=Command)
 @_dry_run_flag
 @BoolFlag.option("-f", "--force", help="Also in a swarm, and if a restart of the engine stops containers")
+@on_named_host
 def uninstall(dry_run: bool, force: bool) -> None:
     """Stop the daemon, and remove what install set up
 

@@ -10,7 +10,7 @@ import click
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
 from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
-from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.options import GlobalOptions
@@ -36,9 +36,13 @@ _HEADERS = {
 _SHOWN = ("marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion")
 
 _complete = names("nodes")
+_ELSEWHERE = {
+    "add": Lazy("swarmlet.cli.commands.node_install", "add", "Install Swarmlet on hosts, and join them"),
+    "upgrade": Lazy("swarmlet.cli.commands.node_install", "upgrade", "Upgrade nodes to this version"),
+}
 
 
-@click.group("node", cls=Group)
+@click.group("node", cls=Group, lazy=_ELSEWHERE)
 def node() -> None:
     """Manage Swarm nodes"""
 

@@ -30,13 +30,17 @@ def version(options: GlobalOptions, template: str | None) -> None:
     from swarmlet.cli.output.format_template import Fields, Template
 
     system = os.uname()
-    # Only a daemon of this machine listens on its socket.
-    machine = {"Os": system.sysname.lower(), "Arch": system.machine, "KernelVersion": system.release}
+    machine = _machine(system.sysname, system.release, system.machine)
     shown = Fields(Client=Fields(Version=__version__, **machine), Server=None)
     failure: CliError | None = None
     try:
         client = options.connect()
         response = client.read(client.local.Info, pb.SwarmInfoRequest())
+        if client.remote is not None:
+            from swarmlet.cli.remote import session
+
+            # Only the last words: the login shell may print something too.
+            machine = _machine(*["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:])
         shown["Server"] = Fields(
             Version=response.version, **machine, Runtime=response.runtime, FeatureLevel=response.feature_level
         )
@@ -49,6 +53,10 @@ def version(options: GlobalOptions, template: str | None) -> None:
         click.echo("\n\n".join(_part(name, part) for name, part in parts))
     if failure is not None:
         raise failure
+
+
+def _machine(system: str, release: str, architecture: str) -> dict[str, str]:
+    return {"Os": system.lower(), "Arch": architecture, "KernelVersion": release}
 
 
 def _part(name: str, fields: dict[str, Any]) -> str:

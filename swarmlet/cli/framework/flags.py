@@ -45,6 +45,9 @@ data_path_flag = click.option(
     metavar="string",
     help='Address or interface to use for data path traffic (format: "<ip|interface>")',
 )
+kernel_settings_flag = BoolFlag.option(
+    "--no-kernel-settings", help="Leave modules and sysctls alone, as a host in a container must"
+)
 ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
 detach_flag = BoolFlag.option(
     "-d", "--detach", help="Exit immediately instead of waiting for the service to converge"

@@ -21,7 +21,6 @@ _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "co
 _HABITS: Mapping[str, str] = {
     "build": "build images with docker build",
     "container": "swarmlet service ps SERVICE",
-    "context": "swarmlet --host unix://SOCKET, or the variable SWARMLET_HOST",
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
     "down": "swarmlet stack rm STACK",

@@ -4,13 +4,15 @@ Nothing here imports gRPC, which takes longer than a whole command: a failure is
 `CallFailed` with a code that has gRPC's names and numbers.
 
 Every call has a connection of its own, so calls may be made from several threads and
-one is ended by closing its connection.
+one is ended by closing its connection. Where connecting is expensive, as through ssh,
+a call that has been answered leaves its connection to the next one.
 """
 
 from __future__ import annotations
 
 import enum
 import os
+import select
 import socket
 import threading
 import time
@@ -29,6 +31,7 @@ from swarmlet.transport.ttrpc.frames import DEADLINE, Metadata
 
 LOST = "the connection to the daemon was lost"
 _READ_BYTES = 256 * 1024
+_IDLE_CONNECTIONS_MAX = 2
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -56,6 +59,10 @@ class StatusCode(enum.Enum):
     UNAVAILABLE = 14
     DATA_LOSS = 15
     UNAUTHENTICATED = 16
+
+
+_NOT_ANSWERED = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+"""After these a connection is not used again: a new one may lead to a daemon that can answer."""
 
 
 class CallFailed(Exception):
@@ -93,11 +100,20 @@ class CallFailed(Exception):
 class BlockingChannel:
     """To one socket. Calls raise CallFailed."""
 
-    def __init__(self, socket: str | os.PathLike[str], *, answer_bytes_max: int | None = None) -> None:
-        """A longer answer to a call that is no stream is a failure, as gRPC's limit has it."""
+    def __init__(
+        self,
+        socket: str | os.PathLike[str] | Callable[[], Connection],
+        *,
+        answer_bytes_max: int | None = None,
+    ) -> None:
+        """`socket` is a path, or a function that connects and raises CallFailed.
+
+        A longer answer to a call that is no stream is a failure, as gRPC's limit has it.
+        """
         self._socket = socket
         self._response_bytes_max = answer_bytes_max
-        self._connections: WeakSet[_Connection] = WeakSet()
+        self._connections: WeakSet[Connection] = WeakSet()
+        self._idle: list[Connection] = []
         self._lock = threading.Lock()
 
     def close(self) -> None:
@@ -106,19 +122,44 @@ class BlockingChannel:
             for connection in self._connections:
                 connection.shut()
 
-    def _connect(self, timeout: float | None) -> _Connection:
-        connection = _Connection(self._socket, timeout)
+    def _connect(self, timeout: float | None) -> Connection:
+        if callable(self._socket):
+            connection = self._take_idle() or self._socket()
+        else:
+            connection = Connection.to(self._socket, timeout)
         with self._lock:
             self._connections.add(connection)
         return connection
+
+    def _take_idle(self) -> Connection | None:
+        with self._lock:
+            while self._idle:
+                if (connection := self._idle.pop()).is_open():
+                    return connection
+                connection.close()
+        return None
+
+    def _release(self, connection: Connection) -> None:
+        with self._lock:
+            if callable(self._socket) and len(self._idle) < _IDLE_CONNECTIONS_MAX:
+                self._idle.append(connection)
+            else:
+                connection.close()
 
     def unary_unary(
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., A]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> A:
-            with self._connect(timeout) as connection:
-                connection.begin(path, request_serializer(request), metadata)
-                response = connection.answer()
+            connection = self._connect(timeout)
+            try:
+                response = connection.call(path, request_serializer(request), timeout, metadata)
+            except BaseException as error:
+                if isinstance(error, CallFailed) and error.code() not in _NOT_ANSWERED:
+                    self._release(connection)
+                else:
+                    connection.close()
+                raise
+            self._release(connection)
             if self._response_bytes_max is not None and len(response) > self._response_bytes_max:
                 raise CallFailed(StatusCode.RESOURCE_EXHAUSTED, f"an answer of {len(response)} bytes")
             return response_deserializer(response)
@@ -130,7 +171,7 @@ class BlockingChannel:
     ) -> Callable[..., StreamCall[A]]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[A]:
             connection = self._connect(timeout)
-            connection.begin(path, request_serializer(request), metadata)
+            connection.begin(path, request_serializer(request), timeout, metadata)
             return StreamCall(connection, response_deserializer)
 
         return call
@@ -140,7 +181,7 @@ class BlockingChannel:
     ) -> Callable[..., A]:
         def call(requests: Iterable[Q], *, timeout: float | None = None, metadata: Metadata = ()) -> A:
             with self._connect(timeout) as connection:
-                connection.begin(path, b"", metadata, is_streaming=True)
+                connection.begin(path, b"", timeout, metadata, is_streaming=True)
                 connection.upload(request_serializer(request) for request in requests)
                 return response_deserializer(connection.answer())
 
@@ -152,7 +193,7 @@ class BlockingChannel:
         def call(requests: Iterable[Q], *, metadata: Metadata = ()) -> StreamCall[A]:
             """Takes the requests in a thread of its own, which ends with them or after the call's end."""
             connection = self._connect(None)
-            connection.begin(path, b"", metadata, is_streaming=True)
+            connection.begin(path, b"", None, metadata, is_streaming=True)
             payloads = (request_serializer(request) for request in requests)
             threading.Thread(target=connection.upload_beside, args=(payloads,), daemon=True).start()
             return StreamCall(connection, response_deserializer)
@@ -185,7 +226,7 @@ class Stub:
 class StreamCall(Generic[A]):
     """The responses of a call. `cancel` ends it, also from another thread."""
 
-    def __init__(self, connection: _Connection, deserialize: Deserialize[A]) -> None:
+    def __init__(self, connection: Connection, deserialize: Deserialize[A]) -> None:
         self._connection = connection
         self._deserialize = deserialize
 
@@ -200,30 +241,59 @@ class StreamCall(Generic[A]):
         self._connection.shut()
 
 
-class _Connection:
-    def __init__(self, path: str | os.PathLike[str], timeout: float | None) -> None:
-        self._deadline = None if timeout is None else time.monotonic() + timeout
+class Connection:
+    """Carries one call at a time."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket = connected
+        self._deadline: float | None = None
+        self._stream_id = -1
         self._splitter = frames.Splitter()
         self._taken: list[frames.Frame] = []
-        self._socket = socket.socket(socket.AF_UNIX)
+
+    @classmethod
+    def to(cls, path: str | os.PathLike[str], timeout: float | None) -> Connection:
+        opened = socket.socket(socket.AF_UNIX)
         try:
-            self._socket.settimeout(timeout)
-            self._socket.connect(str(path))
+            opened.settimeout(timeout)
+            opened.connect(str(path))
         except OSError as error:
-            self._socket.close()
+            opened.close()
             text = f"failed to connect to {path}: {error.strerror or error}"
             raise CallFailed(StatusCode.UNAVAILABLE, text) from error
+        return cls(opened)
 
-    def __enter__(self) -> _Connection:
+    def __enter__(self) -> Connection:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self._socket.close()
 
-    def begin(self, path: str, payload: bytes, metadata: Metadata, *, is_streaming: bool = False) -> None:
-        timeout = self._left()
+    def is_open(self) -> bool:
+        """Between calls nothing arrives but the connection's end."""
+        return not select.select([self._socket], [], [], 0)[0]
+
+    def call(self, path: str, payload: bytes, timeout: float | None, metadata: Metadata = ()) -> bytes:
+        self.begin(path, payload, timeout, metadata)
+        return self.answer()
+
+    def begin(
+        self,
+        path: str,
+        payload: bytes,
+        timeout: float | None,
+        metadata: Metadata,
+        *,
+        is_streaming: bool = False,
+    ) -> None:
+        self._deadline = None if timeout is None else time.monotonic() + timeout
+        # A client's streams have odd numbers.
+        self._stream_id += 2
         frame = frames.request_frame(
-            1, path, payload, timeout=timeout, metadata=metadata, is_streaming=is_streaming
+            self._stream_id, path, payload, timeout=self._left(), metadata=metadata, is_streaming=is_streaming
         )
         self._send(frame)
 
@@ -231,12 +301,12 @@ class _Connection:
         """Sends all; stops early when the other side has answered already."""
         for payload in payloads:
             try:
-                self._send(frames.encode(1, frames.DATA, payload))
+                self._send(frames.encode(self._stream_id, frames.DATA, payload))
             except CallFailed as failure:
                 if failure.code() is StatusCode.UNAVAILABLE:
                     return
                 raise
-        self._send(frames.encode(1, frames.DATA, b"", frames.REMOTE_CLOSED | frames.NO_DATA))
+        self._send(frames.encode(self._stream_id, frames.DATA, b"", frames.REMOTE_CLOSED | frames.NO_DATA))
 
     def upload_beside(self, payloads: Iterable[bytes]) -> None:
         """Like `upload`, while another thread waits for the answer; a failure ends its wait."""

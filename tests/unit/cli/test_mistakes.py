@@ -39,7 +39,6 @@ COMMONEST = [
     ("stack deploy -f stack.yml shop", 'Did you mean "--compose-file"?'),
     ("stack deploy stack.yml", 'Did you mean "swarmlet stack deploy -c stack.yml STACK"?'),
     ("image ls", "Instead: swarmlet system df --verbose"),
-    ("context use remote", "Instead: swarmlet --host unix://SOCKET"),
 ]
 
 

@@ -17,7 +17,7 @@ from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlo
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.completion import files, words
-from swarmlet.cli.framework.flags import advertise_flag, data_path_flag
+from swarmlet.cli.framework.flags import advertise_flag, data_path_flag, kernel_settings_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.values import (
@@ -58,7 +58,7 @@ def swarm() -> None:
     """Manage Swarm"""
 
 
-@swarm.command("init")
+@swarm.command("init", usage="[OPTIONS] [USER@HOST]")
 @acme_flags
 @advertise_flag
 @BoolFlag.option(
@@ -97,11 +97,24 @@ def swarm() -> None:
 @click.option("--ca-cert", metavar="pem-file", help="Path to the PEM-formatted root CA certificate to use")
 @click.option("--ca-key", metavar="pem-file", help="Path to the PEM-formatted root CA key to use")
 @BoolFlag.option("--force-new-cluster", help="Force create a new cluster from current state")
+@click.option("--context", metavar="string", help="Name of the context for USER@HOST (default: the host's)")
+@kernel_settings_flag
 @click.pass_obj
 def init(
-    options: GlobalOptions, /, advertise_addr: str | None, force_new_cluster: bool, **given: Any
+    options: GlobalOptions,
+    /,
+    args: tuple[str, ...],
+    advertise_addr: str | None,
+    force_new_cluster: bool,
+    **given: Any,
 ) -> None:
-    """Initialize a swarm"""
+    """Initialize a swarm
+
+    With [user@]host[:port], it first installs Swarmlet there through ssh, as "node add" does, and then makes
+    that swarm the current context.
+    """
+    if not args and (given["context"] or given["no_kernel_settings"]):
+        raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
     certificate, key = read_root(given["ca_cert"], given["ca_key"])
     request = pb.SwarmInitRequest(
         advertise_addr=advertise_addr or "",
@@ -122,7 +135,10 @@ def init(
         data_path_port=given["data_path_port"],
         acme=pb.ACMEConfig(**acme_changes(given)),
     )
-    client = options.connect()
+    if args:
+        _init_host(options, args[0], request, given["context"], not given["no_kernel_settings"])
+        return
+    client = options.of_one_node().connect()
     response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
     to_unlock = get_unlock_key(client) if given["autolock"] else ""
     warn(response.warnings, "WARNING: ")
@@ -135,6 +151,25 @@ def init(
     )
     if to_unlock:
         click.echo(f"\n{how_to_unlock(to_unlock)}")
+
+
+def _init_host(
+    options: GlobalOptions, text: str, request: pb.SwarmInitRequest, name: str | None, kernel_settings: bool
+) -> None:
+    from swarmlet.cli.commands.context import select
+    from swarmlet.cli.provision.enroll import init_swarm
+    from swarmlet.cli.provision.host import hosts_from
+
+    (host,) = hosts_from([text])
+    if request.force_new_cluster:
+        command = f"swarmlet -H {host.destination.url} swarm init --force-new-cluster"
+        raise CliError(f'--force-new-cluster installs nothing: run "{command}"')
+    name = name or options.context
+    client, name = init_swarm(options, host, request, name=name, kernel_settings=kernel_settings)
+    if request.auto_lock and (key := get_unlock_key(client)):
+        click.echo(f"\n{how_to_unlock(key)}\n")
+    select(name)
+    click.echo('To add hosts, run "swarmlet node add [--role manager] USER@HOST...".')
 
 
 def _print_join_command(role: str, token: str, address: str) -> None:
@@ -185,7 +220,7 @@ def join(
         advertise_addr=advertise_addr or "",
         availability=availability_of(availability or "active"),
     )
-    client = options.connect()
+    client = options.of_one_node().connect()
     response = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
     warn(response.warnings, "WARNING: ")
     if response.runtime_note:
@@ -380,7 +415,7 @@ def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_a
 @click.pass_obj
 def leave(options: GlobalOptions, force: bool) -> None:
     """Leave the swarm"""
-    client = options.connect()
+    client = options.of_one_node().connect()
     response = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force))
     warn(response.warnings, "WARNING: ")
     click.echo("Node left the swarm.")

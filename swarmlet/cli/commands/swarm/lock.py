@@ -28,7 +28,7 @@ UNLOCK_SECONDS = 60.0
 @click.pass_obj
 def unlock(options: GlobalOptions) -> None:
     """Unlock swarm"""
-    client = options.connect()
+    client = options.of_one_node().connect()
     state = client.read(client.local.Info, pb.SwarmInfoRequest()).local_node_state
     if state == pb.LOCAL_NODE_STATE_INACTIVE:
         raise CliError("Error: This node is not part of a swarm")

@@ -12,6 +12,7 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.daemon import state_dir_flag
+from swarmlet.cli.commands.on_host import on_named_host
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.flags import advertise_flag, template_flag
@@ -137,7 +138,7 @@ def restore(
             state = sealed.open(passphrase)
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from None
-    client = options.connect()
+    client = options.of_one_node().connect()
     requests = file_format.restore_requests(sealed.header, state, advertise_addr or "")
     response = client.once(client.local.Restore, requests, TRANSFER_SECONDS)
     click.echo(
@@ -159,6 +160,7 @@ _manager_unlock_key_flag = click.option(
 @system.command("check")
 @state_dir_flag
 @_manager_unlock_key_flag
+@on_named_host
 def check(state_dir: Path, unlock_key_file: str | None) -> int:
     """Verify the state directory of a daemon that is stopped; repair nothing"""
     from datetime import UTC, datetime
@@ -185,6 +187,7 @@ def check(state_dir: Path, unlock_key_file: str | None) -> int:
 @BoolFlag.option("--reset", help="Start with an empty log, and get the state from the other managers again")
 @BoolFlag.option("--force-new-cluster", help="Continue as the only manager, with what is still readable")
 @_manager_unlock_key_flag
+@on_named_host
 def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_file: str | None) -> None:
     """Replace the damaged log of a manager that is stopped
 

@@ -10,7 +10,7 @@ from swarmlet.cli.framework.examples import EXAMPLES
 from swarmlet.cli.root import cli
 from tests.commandline import parsed
 
-NOUNS = ("config", "network", "node", "secret", "service", "stack", "swarm", "system")
+NOUNS = ("config", "context", "network", "node", "secret", "service", "stack", "swarm", "system")
 
 
 def commands_of(*nouns: str) -> list[str]:

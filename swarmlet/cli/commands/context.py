@@ -1,0 +1,110 @@
+"""`swarmlet context`: remember the managers of swarms under names, and choose the one that commands reach."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+import click
+
+from swarmlet.cli import contexts
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.flags import format_flag
+from swarmlet.cli.options import GlobalOptions, user_errors
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import print_each
+
+_HEADERS = {"Name": "NAME", "marked": "NAME", "Current": "CURRENT", "Hosts": "HOSTS"}
+
+
+def _complete(_ctx: click.Context, text: str) -> Sequence[str]:
+    return [name for name in contexts.names() if name.startswith(text)]
+
+
+@click.group("context", cls=Group)
+def context() -> None:
+    """Manage contexts: the swarms that commands can reach"""
+
+
+@context.command("create", usage="NAME HOST [HOST...]")
+def create(args: tuple[str, ...]) -> None:
+    """Create a context
+
+    A HOST is ssh://[user@]host[:port], or a local socket. Give all managers of a swarm: commands try them
+    in turn.
+    """
+    from swarmlet.cli.client import Address
+    from swarmlet.cli.remote.session import parse
+
+    name, *given = args
+    if len(given) == 1 and given[0].startswith(("unix:", "/")):
+        hosts = [str(Address.parse(given[0]))]
+    else:
+        hosts = list(dict.fromkeys(parse(each).url for text in given for each in text.split(",")))
+    with user_errors():
+        if contexts.hosts_of(name):
+            raise CliError(f'context "{name}" already exists')
+        contexts.save(name, hosts)
+    click.echo(name)
+    click.echo(f'Successfully created context "{name}"', err=True)
+
+
+@context.command("ls")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display names")
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
+    """List contexts"""
+    with user_errors():
+        is_overridden = options.host or (os.environ.get("SWARMLET_HOST") and not options.context)
+        current = "" if is_overridden else options.context or contexts.current(os.environ)
+        rows = [
+            {
+                "ID": name,
+                "Name": name,
+                "marked": f"{name} *" if name == current else name,
+                "Current": name == current,
+                "Hosts": ",".join(contexts.hosts_of(name)),
+            }
+            for name in contexts.names()
+        ]
+    write_rows(rows, _HEADERS, ("marked", "Hosts"), template=template, quiet=quiet)
+
+
+@context.command("use", usage="CONTEXT", completes=_complete)
+def use(args: tuple[str, ...]) -> None:
+    """Set the context that commands use; "default" is this machine's daemon"""
+    with user_errors():
+        contexts.choose("", args[0], {})
+    select(args[0])
+    click.echo(args[0])
+
+
+def select(name: str) -> None:
+    """Makes it the current context, and says so. Raises CliError."""
+    with user_errors():
+        contexts.select(name)
+    click.echo(f'Current context is now "{name}"', err=True)
+    for variable in ("SWARMLET_HOST", "SWARMLET_CONTEXT"):
+        if os.environ.get(variable, "") not in ("", name):
+            click.echo(f"WARNING: {variable} overrides the current context: unset it", err=True)
+
+
+@context.command("rm", usage="[OPTIONS] CONTEXT [CONTEXT...]", completes=_complete)
+@BoolFlag.option("-f", "--force", help="Also remove the current context, and ignore those that do not exist")
+def rm(args: tuple[str, ...], force: bool) -> None:
+    """Remove one or more contexts; their swarms are not touched"""
+
+    def remove(name: str) -> None:
+        if name == contexts.DEFAULT:
+            raise CliError(f'context "{name}" cannot be removed')
+        with user_errors():
+            if not force:
+                contexts.choose("", name, {})
+                if name == contexts.selected():
+                    raise CliError(f'context "{name}" is in use: choose another one, or use --force')
+            if name in contexts.names():
+                contexts.remove(name)
+
+    print_each(args, remove)

@@ -1,0 +1,81 @@
+"""`swarmlet node add` and `node upgrade`: install this version on hosts through ssh."""
+
+from __future__ import annotations
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Choice, Command, Flag
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.flags import advertise_flag, data_path_flag, kernel_settings_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.values import DURATION, parse_positive_duration
+
+
+@click.command("add", cls=Command, usage="[OPTIONS] USER@HOST [USER@HOST...]")
+@advertise_flag
+@data_path_flag
+@kernel_settings_flag
+@click.option(
+    "--role",
+    type=Flag("string", Choice("role", "worker", "manager")),
+    help='Role of the nodes ("worker", "manager") (default "worker")',
+)
+@click.pass_obj
+def add(
+    options: GlobalOptions,
+    args: tuple[str, ...],
+    advertise_addr: str | None,
+    data_path_addr: str,
+    no_kernel_settings: bool,
+    role: str | None,
+) -> None:
+    """Install Swarmlet on hosts through ssh, and join them to the swarm
+
+    A host is [user@]host[:port]; the user is root, or may use sudo without a password. A Docker Engine is
+    installed only where there is none. New managers enter the current context. Running it again changes
+    nothing.
+    """
+    from swarmlet.cli.commands.network.diagnose import diagnose
+    from swarmlet.cli.provision.enroll import add_nodes
+    from swarmlet.cli.provision.host import hosts_from
+
+    hosts = hosts_from(args)
+    for flag, text in (("--advertise-addr", advertise_addr), ("--data-path-addr", data_path_addr)):
+        if text and len(hosts) > 1 and (text[0].isdecimal() or text[0] == "["):
+            raise CliError(f"{flag} for several hosts must name an interface, such as eth1")
+    request = pb.SwarmJoinRequest(
+        advertise_addr=advertise_addr or "",
+        data_path_addr=data_path_addr,
+        availability=pb.NODE_AVAILABILITY_ACTIVE,
+    )
+    client = add_nodes(options, hosts, request, role=role or "", kernel_settings=not no_kernel_settings)
+    if not diagnose(client, "", as_json=False):
+        raise CliError(
+            'failed at the step "diagnose the network": the hosts have joined, but there are the problems '
+            'above.\nRun "swarmlet network diagnose" when they are mended.'
+        )
+
+
+@click.command("upgrade", cls=Command, usage="[OPTIONS] [NODE|USER@HOST...]", completes=names("nodes"))
+@BoolFlag.option("-f", "--force", help="Also replace a newer version")
+@BoolFlag.option("--no-drain", help="Leave tasks on each node while its daemon restarts")
+@click.option(
+    "--wait-timeout",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    default="5m",
+    help="How long to wait for a node or its tasks (default 5m0s)",
+)
+@click.pass_obj
+def upgrade(
+    options: GlobalOptions, args: tuple[str, ...], force: bool, no_drain: bool, wait_timeout: int
+) -> None:
+    """Upgrade nodes to this version through ssh, one at a time
+
+    Without arguments it upgrades all nodes: workers first, the leader last. Each is drained, restarted, and
+    made available again. If it is interrupted, run it again.
+    """
+    from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
+
+    upgrade_nodes(options, args, Settings(not no_drain, force, wait_timeout / 1e9))

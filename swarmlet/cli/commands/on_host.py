@@ -1,0 +1,51 @@
+"""Commands that work on a host's own files run on the host that `-H ssh://` names, and never here."""
+
+from __future__ import annotations
+
+import functools
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from swarmlet.cli.options import GlobalOptions
+
+
+def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorates the command's function. The current context does not count: it names a swarm, not a host."""
+
+    @functools.wraps(command)
+    def run(**given: Any) -> Any:
+        ctx = click.get_current_context()
+        options: GlobalOptions = ctx.obj
+        is_named = options.host or options.context or os.environ.get("SWARMLET_HOST")
+        if is_named and (host := options.of_one_node().host).startswith("ssh://"):
+            return _run_there(host, ctx)
+        return command(**given)
+
+    return run
+
+
+def _run_there(url: str, ctx: click.Context) -> int:
+    from swarmlet.cli.commands.swarm.lock import read_unlock_key
+    from swarmlet.cli.provision.host import Host
+    from swarmlet.cli.remote import session
+
+    words = ctx.command_path.split()[1:]
+    key = None
+    for param in ctx.command.params:
+        assert param.name is not None
+        if ctx.get_parameter_source(param.name) is click.core.ParameterSource.COMMANDLINE:
+            if param.name == "unlock_key_file":
+                key = read_unlock_key(ctx.params[param.name]).encode()
+            else:
+                words.append(f"{max(param.opts, key=len)}={ctx.params[param.name]}")
+    host = Host(session.parse(url))
+    line = host.as_root(f"/usr/local/bin/swarmlet {shlex.join(words)}")
+    # With a terminal the command can ask for the unlock key.
+    terminal = ("-t", "-oLogLevel=ERROR") if key is None and sys.stdin.isatty() else ()
+    return subprocess.run(host.destination.command(*terminal, run=line), input=key, check=False).returncode

@@ -1,0 +1,111 @@
+"""Contexts: named lists of hosts in the user's configuration, and the choice of the daemon for a command.
+
+A context is a file with one host per line. `delegation` reads them too, so this imports nothing slow.
+"""
+
+from __future__ import annotations
+
+import os
+
+from swarmlet.cli.paths import config_dir, default_host
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+DEFAULT = "default"
+"""The context of this machine's own daemon. It always exists."""
+CURRENT_FILE = "current-context"
+
+
+def choose(host: str, context: str, environment: Mapping[str, str]) -> tuple[str, str]:
+    """The hosts, separated by commas, and the name of their context if they come from one.
+
+    `host` and `context` are the flags. Raises ValueError with the text for the user.
+    """
+    host = host or ("" if context else environment.get("SWARMLET_HOST", ""))
+    if host:
+        return host, ""
+    name = context or current(environment)
+    hosts = hosts_of(name)
+    if not hosts:
+        raise ValueError(f'context "{name}" does not exist: see "swarmlet context ls"')
+    return ",".join(hosts), name
+
+
+def current(environment: Mapping[str, str]) -> str:
+    return environment.get("SWARMLET_CONTEXT") or selected()
+
+
+def selected() -> str:
+    """The context of the last `context use`. Raises ValueError."""
+    return "".join(_lines(CURRENT_FILE)) or DEFAULT
+
+
+def hosts_of(name: str) -> list[str]:
+    """Empty if there is no such context. Raises ValueError."""
+    check_name(name)
+    return [default_host()] if name == DEFAULT else _lines(f"contexts/{name}")
+
+
+def names() -> list[str]:
+    try:
+        found = os.listdir(f"{config_dir()}/contexts")  # noqa: PTH208 - pathlib is slow to import
+    except OSError:
+        found = []
+    return [DEFAULT, *sorted(name for name in found if _is_name(name) and name != DEFAULT)]
+
+
+def save(name: str, hosts: Sequence[str]) -> None:
+    """Raises ValueError or OSError."""
+    check_name(name)
+    _write(f"contexts/{name}", hosts)
+
+
+def select(name: str) -> None:
+    """Raises OSError."""
+    _write(CURRENT_FILE, [name])
+
+
+def remove(name: str) -> None:
+    """Raises ValueError or OSError."""
+    if selected() == name:
+        select(DEFAULT)
+    os.unlink(f"{config_dir()}/contexts/{name}")  # noqa: PTH108
+
+
+def check_name(name: str) -> None:
+    if not _is_name(name):
+        raise ValueError(
+            f'invalid context name "{name}": use at most 100 letters, digits and "_.+-", '
+            "and begin with a letter or digit"
+        )
+
+
+def _is_name(name: str) -> bool:
+    is_plain = name.isascii() and all(each.isalnum() or each in "_.+-" for each in name)
+    return is_plain and name[:1].isalnum() and len(name) <= 100
+
+
+def _lines(name: str) -> list[str]:
+    path = f"{config_dir()}/{name}"
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123
+            return [line.strip() for line in os.fsdecode(file.read()).splitlines() if line.strip()]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except OSError as error:
+        # As after `su` without a login, where HOME is still another user's.
+        if name == CURRENT_FILE and isinstance(error, PermissionError) and not os.access(path, os.F_OK):
+            return []
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _write(name: str, lines: Sequence[str]) -> None:
+    from pathlib import Path
+
+    from swarmlet.util.files import replace_file
+
+    path = Path(config_dir(), name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    replace_file(path, [os.fsencode(f"{line}\n") for line in lines])

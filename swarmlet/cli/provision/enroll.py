@@ -1,0 +1,212 @@
+"""Makes hosts nodes through ssh: the first one of a new swarm, and further ones.
+
+Each step compares what is with what should be, so a command that was interrupted can be run again.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Sequence
+
+import click
+
+from swarmlet import version
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.cli import contexts
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, DaemonError, NotFound, fail_with, failures_of
+from swarmlet.cli.options import GlobalOptions, user_errors
+from swarmlet.cli.provision.host import Host, Refused
+from swarmlet.cli.requests import warn
+
+SSH_LABEL = "swarmlet.ssh"
+"""A node's label with the [user@]host[:port] that it was added by, for `node upgrade`."""
+
+_MEMBERSHIP_TIMEOUT_SECONDS = 60.0
+_READY_TIMEOUT_SECONDS = 120.0
+_POLL_SECONDS = 0.5
+
+
+def init_swarm(
+    options: GlobalOptions, host: Host, request: pb.SwarmInitRequest, *, name: str, kernel_settings: bool
+) -> tuple[Client, str]:
+    """Returns a client of the new manager, and the name of its context. Raises CliError."""
+    url = host.destination.url
+    with user_errors():
+        known = [each for each in contexts.names() if url in contexts.hosts_of(each)]
+        name = name or next(iter(known), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-"))
+        before = contexts.hosts_of(name)
+    host.check()
+    with host.step("check the host"):
+        if host.membership is not None and url not in before:
+            raise Refused(
+                f'it is part of another swarm. To manage that one, run "swarmlet context create NAME {url}"; '
+                f'to start anew, first "swarmlet -H {url} swarm leave"'
+            )
+        if host.membership is None and before not in ([], [url]):
+            raise Refused(f'the context "{name}" has other hosts: name a new one with --context')
+        _check_state(host)
+    if host.membership is None:
+        host.check_new()
+        host.install(kernel_settings=kernel_settings)
+        # First: by the context a second run knows that the swarm is the one that this run has made.
+        with user_errors():
+            contexts.save(name, [url])
+    with host.step("initialize the swarm"):
+        client = _connect(options, host)
+        if host.membership is None:
+            response = _initialize(client, host, request)
+            warn(response.warnings, "WARNING: ")
+            click.echo(f"Swarm initialized: {host} ({response.node_id}) is now a manager.")
+        elif client.read(client.local.Info, pb.SwarmInfoRequest()).control_available:
+            click.echo(f'{host} is already a manager of the swarm; "swarm update" changes its settings.')
+        else:
+            raise Refused(f'it is a worker of a swarm: to start anew, first "swarmlet -H {url} swarm leave"')
+        _settle(client, host, client.get(pb.Node, "self").id)
+    return client, name
+
+
+def add_nodes(
+    options: GlobalOptions,
+    hosts: Sequence[Host],
+    request: pb.SwarmJoinRequest,
+    *,
+    role: str,
+    kernel_settings: bool,
+) -> Client:
+    """`role` is empty for workers that are new, and members as they are. Raises CliError."""
+    client = options.connect()
+    cluster = client.get(pb.Cluster)
+    if (running := client.read(client.local.Info, pb.SwarmInfoRequest()).version) != version.current():
+        warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
+
+    def check(host: Host) -> None:
+        host.check()
+        if host.membership is None:
+            host.check_new()
+        else:
+            _check_member(client, host, cluster.id, role)
+
+    # Nothing is changed unless all can be added.
+    fail_with(failures_of(check, hosts))
+    for host in hosts:
+        if host.membership is None:
+            host.install(kernel_settings=kernel_settings)
+        else:
+            host.admit()
+        with host.step("join the swarm"):
+            if host.membership is None:
+                node_id = _join(client, _connect(options, host), role or "worker", request)
+            else:
+                node_id = host.membership.node_id
+            found = _settle(client, host, node_id, is_manager=role == "manager")
+            if found.spec.role == pb.NODE_ROLE_MANAGER:
+                _add_to_context(options, host)
+        was_there = host.membership is not None
+        now = word_of(pb.NodeRole, found.spec.role)
+        click.echo(
+            f"{host} is a {now} of the swarm." if was_there else f"{host} joined the swarm as a {now}."
+        )
+    return client
+
+
+def wait_until(why_not: Callable[[], str], timeout_seconds: float) -> None:
+    """Waits until `why_not` returns nothing. Raises CliError with its last text."""
+    deadline = time.monotonic() + timeout_seconds
+    while reason := why_not():
+        if time.monotonic() > deadline:
+            raise CliError(f"{reason} after {timeout_seconds:.0f} s")
+        time.sleep(_POLL_SECONDS)
+
+
+def why_not_ready(node: pb.Node) -> str:
+    """Empty if it is Ready and not restarting, and as a manager also Reachable."""
+    from swarmlet.api.departure import departure_in_words
+
+    name = node.description.hostname or node.id
+    if node.status.state != pb.NODE_STATE_READY:
+        return f"{name} is not Ready" + (f" ({node.status.message})" if node.status.message else "")
+    if departure := departure_in_words(node):
+        return f"{name} is {departure}"
+    is_reachable = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
+    return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"
+
+
+def _connect(options: GlobalOptions, host: Host) -> Client:
+    return options._replace(host=host.destination.url, context="").connect()
+
+
+def _check_state(host: Host) -> None:
+    if host.membership is not None and host.membership.state == "unknown":
+        raise CliError('it is part of a swarm, but its daemon does not answer: see "journalctl -u swarmlet"')
+    if host.membership is not None and host.membership.state == "locked":
+        raise CliError(f'it is a locked manager: run "swarmlet -H {host.destination.url} swarm unlock"')
+
+
+def _check_member(client: Client, host: Host, cluster_id: str, role: str) -> None:
+    assert host.membership is not None
+    leave = f'"swarmlet -H {host.destination.url} swarm leave'
+    with host.step("check the host"):
+        _check_state(host)
+        if host.membership.cluster_id != cluster_id:
+            raise Refused(f'it is part of another swarm. To take it out of that one, run {leave}"')
+        try:
+            found = client.get(pb.Node, host.membership.node_id)
+        except NotFound:
+            raise Refused(f'it was removed from this swarm: first run {leave} --force"') from None
+        if role == "worker" and found.spec.role == pb.NODE_ROLE_MANAGER:
+            raise Refused(f'it is a manager: run "swarmlet node demote {found.description.hostname}"')
+
+
+def _initialize(client: Client, host: Host, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+    try:
+        return client.once(client.local.Init, request, _MEMBERSHIP_TIMEOUT_SECONDS)
+    except DaemonError as error:
+        # The address at which ssh arrived, unless that is IPv6 or the end of a tunnel.
+        is_usable = "." in host.login.address and not host.login.address.startswith("127.")
+        if "multiple addresses" not in str(error) or request.advertise_addr or not is_usable:
+            raise
+    request.advertise_addr = host.login.address
+    host.say(
+        f"of its addresses, other nodes will use {request.advertise_addr}; --advertise-addr sets another"
+    )
+    return client.once(client.local.Init, request, _MEMBERSHIP_TIMEOUT_SECONDS)
+
+
+def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:
+    """Returns the node's id. The token travels on ssh's standard input, like every request."""
+    tokens = manager.get(pb.Cluster).join_tokens
+    request.token = tokens.manager if role == "manager" else tokens.worker
+    request.remote_address = manager.get(pb.Node, "self").manager_status.addr
+    try:
+        warn(daemon.once(daemon.local.Join, request, _MEMBERSHIP_TIMEOUT_SECONDS).warnings, "WARNING: ")
+    except DaemonError as error:
+        ports = "Firewalls between the nodes must allow TCP 2377, TCP 2378 and UDP 4789"
+        is_silent = error.code.name in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
+        raise CliError(f"{error}\n{ports}" if is_silent else str(error)) from None
+    return daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).node_id
+
+
+def _settle(client: Client, host: Host, node_id: str, *, is_manager: bool = False) -> pb.Node:
+    """Labels the node, promotes it if needed, and waits until it is ready."""
+
+    def edit(node: pb.Node) -> None:
+        node.spec.labels[SSH_LABEL] = str(host)
+        if is_manager:
+            node.spec.role = pb.NODE_ROLE_MANAGER
+
+    found = client.get(pb.Node, node_id)
+    if SSH_LABEL not in found.spec.labels or (is_manager and found.spec.role != pb.NODE_ROLE_MANAGER):
+        client.update(pb.Node, node_id, edit)
+    wait_until(lambda: why_not_ready(client.get(pb.Node, node_id)), _READY_TIMEOUT_SECONDS)
+    return client.get(pb.Node, node_id)
+
+
+def _add_to_context(options: GlobalOptions, host: Host) -> None:
+    hosts, name = options.choose()
+    if name and hosts.startswith("ssh://") and host.destination.url not in hosts.split(","):
+        with user_errors():
+            contexts.save(name, [*hosts.split(","), host.destination.url])
+        host.say(f'added to the context "{name}"')

@@ -1,0 +1,95 @@
+"""Opens and closes the shared connection to a host, runs commands there, and explains ssh's errors."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from typing import IO, NamedTuple
+
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.remote.ssh import FAILED, Destination
+
+_ADVICE = {
+    "IDENTIFICATION HAS CHANGED": "If the host was installed anew, remove its old key as ssh says above",
+    "Host key verification failed": 'Run "{ssh}" once at a terminal, and accept its key if it is right',
+    "Permission denied (": 'Check that "{ssh}" lets you in; ssh-copy-id installs your key there',
+}
+
+
+class SshFailed(CliError):
+    """The host was not reached, or the connection to it broke."""
+
+
+class Completed(NamedTuple):
+    status: int
+    output: str
+    errors: str
+
+
+def parse(text: str) -> Destination:
+    """Raises CliError."""
+    try:
+        return Destination(text)
+    except ValueError as error:
+        user, at, place = text.removeprefix("ssh://").rpartition("@")
+        shown = f"{user.partition(':')[0]}:***{at}{place}" if ":" in user else text
+        raise CliError(f'unable to parse host "{shown}": {error}') from None
+
+
+def is_shared(destination: Destination) -> bool:
+    """Raises SshFailed."""
+    try:
+        return destination.is_shared()
+    except OSError as error:
+        raise SshFailed(str(error)) from None
+
+
+def share(destination: Destination) -> None:
+    """Opens the shared connection unless it is open. Only here may ssh ask questions. Raises SshFailed."""
+    if is_shared(destination):
+        return
+    is_completing = "_SWARMLET_COMPLETE" in os.environ
+    options = ("-oBatchMode=yes", "-oConnectTimeout=2") if is_completing else ()
+    done = _run(destination.command(*options, run="true"), b"")
+    if done.status == FAILED:
+        raise SshFailed(explain(destination, done.errors))
+
+
+def unshare(destination: Destination) -> None:
+    """Makes the next session log in anew, and so get the user's current groups. Open sessions go on."""
+    _run(destination.command("-O", "stop"), b"")
+
+
+def run(destination: Destination, command: str, stdin: bytes = b"") -> Completed:
+    """Runs a line in the host's shell. Raises SshFailed."""
+    share(destination)
+    done = _run(destination.command(run=command), stdin)
+    if done.status == FAILED:
+        raise SshFailed(f"the connection broke{': ' * bool(done.errors)}{done.errors}")
+    return done
+
+
+def explain(destination: Destination, errors: str) -> str:
+    """ssh's own words, and what to do."""
+    user = f"{destination.user}@" if destination.user else ""
+    port = f"-p {destination.port} " if destination.port else ""
+    advice = next((advice for words, advice in _ADVICE.items() if words in errors), "")
+    lines = (errors or "the connection broke", advice.format(ssh=f"ssh {port}{user}{destination.host}"))
+    return "\n".join(filter(None, lines))
+
+
+def text_of(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(errors="replace").replace("\r\n", "\n").strip()
+
+
+def _run(words: Sequence[str], stdin: bytes) -> Completed:
+    # Not pipes: the process that holds the shared connection may keep them open.
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+        try:
+            status = subprocess.run(words, input=stdin, stdout=output, stderr=errors, check=False).returncode
+        except OSError as error:
+            raise SshFailed(f"cannot run ssh: {error.strerror}. Install OpenSSH's client") from None
+        return Completed(FAILED if status < 0 else status, text_of(output), text_of(errors))

@@ -1,0 +1,142 @@
+# What `swarm init HOST`, `node add` and `node upgrade` run on a host, as root: `sh -s STEP [ARGUMENT...]`.
+# It gets Swarmlet there, in the directories that the Ansible roles use; `system install` does the rest.
+# Every step can be repeated. Lines that begin with "swarmlet:" are for the caller.
+set -eu
+umask 022
+cd /
+export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin LC_ALL=C.UTF-8
+base=/opt/swarmlet
+
+report() { printf 'swarmlet:%s=%s\n' "$1" "$2"; }
+has() { command -v "$1" >/dev/null 2>&1; }
+fail() {
+  echo "$*" >&2
+  exit 1
+}
+
+# With its output in a file, so that a connection that breaks does not end it half done.
+quietly() {
+  log=$(mktemp)
+  status=0
+  "$@" >"$log" 2>&1 || status=$?
+  [ "$status" = 0 ] || tail -n 6 "$log" >&2
+  rm -f "$log"
+  return "$status"
+}
+
+# A step of an interrupted run may still be at work.
+lock() {
+  mkdir -p "$base"
+  exec 9>"$base/lock"
+  flock 9
+}
+
+python() {
+  for each in python3 python3.14 python3.13 python3.12 python3.11; do
+    if "$each" -c "import sys; $1; sys.exit(sys.version_info < (3, 11))" 2>/dev/null; then
+      echo "$each"
+      return
+    fi
+  done
+}
+
+needs_engine() {
+  ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' /etc/default/swarmlet
+}
+
+check() {
+  report system "$(uname -s)"
+  report python "$(python pass)"
+  report venv "$(python 'import ensurepip, venv')"
+  if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
+  if has apt-get; then report apt yes; fi
+  if [ -e /etc/systemd/system/swarmlet.service ] || [ -e /etc/init.d/swarmlet ]; then
+    [ -e /etc/sysctl.d/60-swarmlet.conf ] || report without_kernel_settings yes
+  fi
+  if [ -e /var/lib/swarmlet/node.json ]; then report member yes; fi
+  if has swarmlet; then
+    format='{{.Swarm.LocalNodeState}},{{.Swarm.NodeID}},{{with .Swarm.Cluster}}{{.ID}}{{end}}'
+    report node "$(swarmlet -H unix:///run/swarmlet/swarmlet.sock system info --format "$format" 2>/dev/null)"
+  fi
+  if has docker && [ -S /run/docker.sock ]; then
+    report docker_swarm "$(timeout 60 docker info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
+  fi
+}
+
+packages() {
+  export DEBIAN_FRONTEND=noninteractive
+  set -- apt-get install -y --no-remove -o DPkg::Lock::Timeout=300 "$@"
+  # A new host has no lists of packages, and an old one's name files that are gone.
+  quietly "$@" 2>/dev/null || { quietly apt-get update && quietly "$@"; }
+}
+
+start_engine() {
+  needs_engine || return 0
+  if [ -d /run/systemd/system ]; then
+    if systemctl cat docker.service >/dev/null 2>&1 && ! systemctl is-active --quiet docker.service; then
+      quietly systemctl enable --now docker.service
+      report changed yes
+    fi
+  elif [ -x /etc/init.d/docker ] && [ ! -S /run/docker.sock ]; then
+    quietly /etc/init.d/docker start
+    for _ in $(seq 60); do [ -S /run/docker.sock ] || sleep 1; done
+    report changed yes
+  fi
+}
+
+# RELEASE: makes its environment, and reports which wheels fit it.
+prepare() {
+  lock
+  release=$base/releases/$1
+  if [ -e "$release/complete" ]; then
+    report complete yes
+    return
+  fi
+  rm -rf "$release"
+  interpreter=$(python 'import ensurepip, venv')
+  [ -n "$interpreter" ] || fail "there is no Python 3.11 or newer with venv: install one"
+  quietly "$interpreter" -m venv "$release"
+  mkdir "$release/wheels"
+  tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
+  report tags "$(echo "$tags" | tr '\n' ' ')"
+}
+
+# RELEASE WHEEL [FLAG...]: installs it with what it needs.
+unpack() {
+  lock
+  release=$base/releases/$1 wheel=$2
+  shift 2
+  quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
+    --only-binary=grpcio,cryptography --retries 2 --find-links "$release/wheels" "$@" "$release/wheels/$wheel"
+  rm -r "$release/wheels"
+  # Before the mark: after a power failure it must not stand for files that are empty.
+  sync -f "$release"
+  touch "$release/complete"
+}
+
+# RELEASE [FLAG...]: has the service run it, and removes the releases from before the last one.
+activate() {
+  lock
+  name=$1 before=$(readlink "$base/current" || true)
+  shift
+  if [ "$before" != "releases/$name" ]; then
+    # If the installer would refuse this host, the release that runs stays.
+    [ -z "$before" ] || quietly "$base/releases/$name/bin/swarmlet" system install --dry-run "$@"
+    ln -sfn "releases/$name" "$base/current"
+    for each in "$base"/releases/*; do
+      case "releases/${each##*/}" in "releases/$name" | "$before") ;; *) rm -rf "$each" ;; esac
+    done
+  fi
+  output=$("$base/current/bin/swarmlet" system install "$@")
+  case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
+}
+
+# USER: lets them use the daemon.
+admit() {
+  case " $(id -nG "$1") " in
+    *" swarmlet "*) ;;
+    *) usermod --append --groups swarmlet "$1" && report changed yes ;;
+  esac
+}
+
+"$@" </dev/null

@@ -1,0 +1,135 @@
+"""Makes wheels of this very installation and of the packages that it needs, for other hosts.
+
+Swarmlet's own wheel is pure Python and fits every host. It is made from the running code, so neither a
+checkout nor a package index is needed. This runs on the user's computer, which need not be Linux.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import NamedTuple
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+from swarmlet import version
+from swarmlet.api.errors import FailedPrecondition
+
+_PACKAGE = Path(__file__).parents[1]
+_OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
+
+
+class Wheel(NamedTuple):
+    name: str
+    content: bytes
+
+
+def dependencies() -> list[str]:
+    """A checkout's own list comes first: its installed metadata does not follow the code."""
+    try:
+        project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
+    except (OSError, KeyError):
+        project = {}
+    if project.get("name") == "swarmlet":
+        return list(project["dependencies"])
+    return [need for need in metadata.requires("swarmlet") or () if "extra ==" not in need]
+
+
+def own_wheel() -> Wheel:
+    """The same code gives the same bytes."""
+    files = {
+        path.relative_to(_PACKAGE.parent).as_posix(): path.read_bytes()
+        for path in sorted(_PACKAGE.rglob("*"))
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+    stem = f"swarmlet-{version.current()}"
+    described = {
+        "METADATA": [
+            *("Metadata-Version: 2.1", "Name: swarmlet", f"Version: {version.current()}"),
+            *(f"Requires-Dist: {need}" for need in dependencies()),
+        ],
+        "WHEEL": ["Wheel-Version: 1.0", "Generator: swarmlet", "Root-Is-Purelib: true", "Tag: py3-none-any"],
+        "entry_points.txt": ["[console_scripts]", "swarmlet = swarmlet.__main__:main"],
+    }
+    for name, lines in described.items():
+        files[f"{stem}.dist-info/{name}"] = "".join(f"{line}\n" for line in lines).encode()
+    record = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
+    files[f"{stem}.dist-info/RECORD"] = "".join([*record, f"{stem}.dist-info/RECORD,,\n"]).encode()
+    return Wheel(f"{stem}-py3-none-any.whl", _zipped(files.items()))
+
+
+def required() -> list[metadata.Distribution]:
+    """The installed packages that Swarmlet needs, and those that they need."""
+    return list(_required(dependencies(), set()))
+
+
+def tags_of(installed: metadata.Distribution) -> list[str]:
+    """The systems that it runs on; none if it did not come from a wheel."""
+    is_whole = any(file.name == "RECORD" for file in installed.files or ())
+    return re.findall(r"(?m)^Tag: (\S+)", installed.read_text("WHEEL") or "") if is_whole else []
+
+
+def fitting_tag(installed: metadata.Distribution, host_tags: Collection[str]) -> str:
+    """Empty if it cannot be copied to that host. What was compiled here needs this machine's libraries."""
+    is_pips = (installed.read_text("INSTALLER") or "").strip() != "conda"
+    fitting = (tag for tag in tags_of(installed) if tag in host_tags and "-linux_" not in tag)
+    return next(fitting, "") if is_pips else ""
+
+
+def repack(installed: metadata.Distribution, tag: str) -> Wheel:
+    """Raises OSError."""
+    files = [file for file in installed.files or () if ".." not in file.parts and file.suffix != ".pyc"]
+    stem = next(file.parent.name for file in files if file.name == "WHEEL").removesuffix(".dist-info")
+    kept = ((file.as_posix(), file.read_binary()) for file in files if file.name not in _OF_THIS_INSTALLATION)
+    return Wheel(f"{stem}-{tag}.whl", _zipped(kept))
+
+
+def download(packages: Sequence[metadata.Distribution], host_tags: Sequence[str], into: Path) -> list[Wheel]:
+    """The same versions for another Python or processor, from this user's index. Raises FailedPrecondition.
+
+    `host_tags` are in pip's order, the most specific first.
+    """
+    python, abi, _ = host_tags[0].split("-")
+    platforms = dict.fromkeys(tag.split("-")[2] for tag in host_tags)
+    command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
+    command += ["--only-binary=:all:", f"--dest={into}", f"--python-version={python[2:]}", f"--abi={abi}"]
+    command += [f"--platform={platform}" for platform in platforms]
+    command += [f"{each.name}=={each.version}" for each in packages]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise FailedPrecondition((done.stderr.strip() or "pip has failed").splitlines()[-1])
+    return [Wheel(path.name, path.read_bytes()) for path in into.glob("*.whl")]
+
+
+def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.Distribution]:
+    for requirement in requirements:
+        name = re.sub(r"[_.]", "-", re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower())
+        if name in seen or "extra ==" in requirement:
+            continue
+        seen.add(name)
+        try:
+            installed = metadata.distribution(name)
+        except metadata.PackageNotFoundError:
+            # For another system, or another Python.
+            continue
+        yield installed
+        yield from _required(installed.requires or (), seen)
+
+
+def _zipped(files: Iterable[tuple[str, bytes]]) -> bytes:
+    archive = io.BytesIO()
+    with ZipFile(archive, "w") as wheel:
+        for name, content in files:
+            wheel.writestr(ZipInfo(name), content, ZIP_DEFLATED, compresslevel=1)
+    return archive.getvalue()
+
+
+def _digest(content: bytes) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

@@ -1,0 +1,95 @@
+"""`swarm init USER@HOST` and `node add` on two machines with systemd and sshd. The tests run in order."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.deploy.laptop import SHARED_KERNEL, client_of
+from tests.deploy.machines import machines_in_memory
+from tests.deploy.site import why_not
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+
+STATE = "systemctl show -p MainPID swarmlet docker; stat -c '%n %Z' /opt/swarmlet/* /opt/swarmlet/releases/*"
+
+
+@pytest.fixture(scope="module")
+def client():
+    if reason := why_not("sshd", "ssh", "dockerd", "docker"):
+        pytest.skip(reason)
+    with machines_in_memory() as machines, client_of(machines) as client:
+        client.boot("node1")
+        yield client
+
+
+def host(client, number):
+    return f"root@{client.machines.address(f'node{number}')}"
+
+
+def test_init_continues_after_a_broken_connection_and_selects_its_context(client):
+    init = f"swarm init {SHARED_KERNEL} --context prod --dispatcher-heartbeat 10s {host(client, 1)}"
+    with client.start(init) as interrupted:
+        assert any("installing Swarmlet" in line for line in interrupted.stdout)
+        # The host goes away in the middle, as far as its users can tell.
+        client.sh("node1", "mv /root/.ssh /root/away")
+        client.disconnect()
+        assert 'failed at the step "install Swarmlet"' in interrupted.stdout.read()
+    client.sh("node1", "mv /root/away /root/.ssh")
+
+    assert "Swarm initialized" in client.swarmlet(init)
+
+    assert client.swarmlet("node ls --format '{{.Hostname}} {{.ManagerStatus}}'") == "node1 Leader\n"
+    assert client.swarmlet("--version") == client.sh("node1", "swarmlet --version") + "\n"
+    before = client.sh("node1", STATE)
+    assert "is already a manager" in client.swarmlet(init)
+    assert client.sh("node1", STATE) == before
+
+
+def test_a_shared_connection_from_before_the_user_joined_the_group_is_replaced(client):
+    client.add_user("node1", "ann")
+    listing = f"-H ssh://ann@{client.machines.address('node1')} node ls"
+    assert "join the group swarmlet" in client.swarmlet(listing, 1)
+
+    client.sh("node1", "usermod -aG swarmlet ann")
+
+    assert "node1" in client.swarmlet(listing)
+
+
+def test_a_host_of_another_swarm_and_a_user_without_sudo_are_refused(client):
+    # A copy spares the second installation's time.
+    first, second = (client.machines.directory / name / "changes/opt/swarmlet" for name in ("node1", "node2"))
+    shutil.copytree(first, second, symlinks=True, ignore=shutil.ignore_patterns("current"))
+    client.boot("node2")
+    client.swarmlet(f"swarm init {SHARED_KERNEL} {host(client, 2)}")
+    client.swarmlet("context use prod")
+
+    refusal = client.swarmlet(f"node add {host(client, 2)} ann@{client.machines.address('node1')}", 1)
+
+    assert f'another swarm. To take it out of that one, run "swarmlet -H ssh://{host(client, 2)}' in refusal
+    assert '"become root"' in refusal and "ann ALL=(ALL) NOPASSWD: ALL" in refusal
+    assert "another swarm" in client.swarmlet(f"swarm init --context new {host(client, 2)}", 1)
+
+
+def test_a_new_manager_enters_the_context_and_a_second_run_changes_nothing(client):
+    client.swarmlet(f"-H ssh://{host(client, 2)} swarm leave --force")
+    add = f"node add --role manager {SHARED_KERNEL} {host(client, 2)}"
+
+    assert "no problem found" in client.swarmlet(add)
+
+    both = f"prod ssh://{host(client, 1)},ssh://{host(client, 2)}\n"
+    assert both in client.swarmlet("context ls --format '{{.Name}} {{.Hosts}}'")
+    versions = "node inspect --format '{{.Version.Index}} {{.Spec.Role}}' node2"
+    before = client.sh("node2", STATE), client.swarmlet(versions)
+    assert "is a manager of the swarm" in client.swarmlet(add)
+    assert (client.sh("node2", STATE), client.swarmlet(versions)) == before
+    assert "Nothing to upgrade" in client.swarmlet("node upgrade")
+
+
+def test_commands_for_a_hosts_own_files_run_on_the_host_that_is_named(client):
+    assert "swarm leave" in client.swarmlet(f"-H ssh://{host(client, 2)} system uninstall --dry-run", 1)
+
+    output = client.swarmlet(f"-H ssh://{host(client, 2)} system uninstall --dry-run --force")
+
+    assert "Would remove /etc/systemd/system/swarmlet.service" in output

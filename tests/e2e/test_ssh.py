@@ -1,0 +1,205 @@
+"""Commands from another computer: the system's ssh, a real sshd, and the daemons of a lab behind it."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import pty
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests import cli_runner
+from tests.e2e.conftest import SLEEPER, running_lab
+from tests.freeport import free_port
+from tests.sshd import SSH, SSHD, Laptop, make_key, running_sshd
+
+pytestmark = [
+    pytest.mark.skipif(not (SSH and SSHD), reason="needs OpenSSH's client and server"),
+    pytest.mark.timeout(300),
+]
+
+
+class User(Laptop):
+    def __init__(self, directory, lab):
+        self.key = make_key(directory / "key")
+        super().__init__(directory, self.key)
+        self.lab = lab
+        self.port = 0
+
+    def url(self, node="manager1", port=0):
+        path = self.lab.directory / node / "swarmlet.sock"
+        return f"ssh://{getpass.getuser()}@127.0.0.1:{port or self.port}{path}"
+
+    def swarmlet(self, *words, stdin="", status=0, **variables):
+        done = cli_runner.run(words, environment={**self.environment, **variables}, stdin=stdin, timeout=120)
+        assert done.returncode == status and "Traceback" not in done.stderr, done
+        return done.stderr if status == 1 else done.stdout
+
+    @contextmanager
+    def running(self, *words, **streams):
+        command = [sys.executable, "-m", "swarmlet", "-H", self.url(), *words]
+        streams = streams or {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        with subprocess.Popen(command, env=self.environment, text=True, **streams) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    @contextmanager
+    def other_server(self, name, *settings):
+        with running_sshd(self.directory / name, self.key, *settings) as port:
+            self.trust("127.0.0.1", port)
+            yield port
+
+    def logins(self):
+        return (self.directory / "sshd/log").read_text().count("Accepted publickey")
+
+
+@pytest.fixture(scope="module")
+def user():
+    with (
+        running_lab("--managers", "1", "--workers", "1") as lab,
+        tempfile.TemporaryDirectory(prefix="s", dir="/tmp") as name,
+    ):
+        user = User(Path(name), lab)
+        with user.other_server("sshd") as user.port:
+            # Some login shells print something for every command.
+            (user.directory / "sshd/.bashrc").write_text("echo Welcome\n")
+            try:
+                create = ("service", "create", "--no-resolve-image", "--update-monitor=100ms", "--name=web")
+                user.swarmlet("-H", user.url(), *create, *SLEEPER)
+                yield user
+            finally:
+                user.disconnect()
+
+
+def test_commands_share_one_login_and_print_what_they_print_on_the_manager(user):
+    before = user.logins()
+
+    for words in (("service", "ls"), ("node", "ls"), ("--stale", "service", "inspect", "web"), ("version",)):
+        assert user.swarmlet("-H", user.url(), *words) == user.lab.swarmlet(*words)
+
+    assert user.logins() == before
+    assert 'Did you mean "web"' in user.swarmlet("-H", user.url(), "service", "ps", "webb", status=1)
+
+
+def test_a_listing_over_the_shared_connection_imports_no_commands(user):
+    user.swarmlet("-H", user.url(), "info")
+    command = [sys.executable, "-X", "importtime", "-m", "swarmlet", "-H", user.url(), "service", "ls"]
+
+    def is_delegated():
+        # On a busy machine the daemon declines what it cannot do at once.
+        done = subprocess.run(command, env=user.environment, capture_output=True, text=True, check=True)
+        return "web" in done.stdout and "click" not in done.stderr
+
+    user.lab.until(is_delegated, "a listing that the daemon runs")
+
+
+def test_files_are_those_of_the_laptop(user, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("large").write_text("x" * 400_000)
+    Path("stack.yml").write_text(
+        "services: {app: {image: none, deploy: {replicas: 0}, configs: [large]}}\n"
+        "configs: {large: {file: large}}"
+    )
+    there = {"SWARMLET_HOST": user.url()}
+
+    user.swarmlet("stack", "deploy", "--detach", "--resolve-image=never", "-c", "stack.yml", "shop", **there)
+    user.swarmlet("system", "backup", "--insecure", "swarm.backup", **there)
+
+    assert "x" * 400_000 in user.swarmlet("config", "inspect", "--pretty", "shop_large", **there)
+    assert Path("swarm.backup").stat().st_size > 0
+
+
+def test_exec_carries_input_output_and_the_exit_status(user):
+    text = "0123456789\n" * 100_000
+    words = ("-H", user.url(), "service", "exec", "-i", "web", "sh", "-c", "cat; exit 7")
+
+    assert user.swarmlet(*words, stdin=text, status=7) == text
+
+
+def test_exec_has_a_terminal(user):
+    ours, theirs = pty.openpty()
+    script = 'tty; read line; echo "got $line"'
+    with user.running(
+        "service", "exec", "-it", "web", "sh", "-c", script, stdin=theirs, stdout=theirs
+    ) as shell:
+        seen = b""
+        while b"/dev/pts/" not in seen:
+            seen += os.read(ours, 1000)
+        os.write(ours, b"keys\r")
+        while b"got keys" not in seen:
+            seen += os.read(ours, 1000)
+        assert shell.wait() == 0
+    os.close(ours)
+    os.close(theirs)
+
+
+def test_a_stream_continues_when_the_connection_breaks(user):
+    with user.running("events", "--since", "1h", "--filter", "type=secret") as events:
+        user.lab.swarmlet("secret", "create", "before", "-", stdin="data")
+        assert "before" in events.stdout.readline()
+
+        user.disconnect()
+        user.lab.swarmlet("secret", "create", "after", "-", stdin="data")
+
+        assert "after" in events.stdout.readline()
+
+
+def test_the_dashboard_gets_a_tunnel_that_ends_with_the_command(user):
+    with user.running("dashboard") as dashboard:
+        link = dashboard.stdout.readline().strip()
+        port = int(re.fullmatch(r"http://127\.0\.0\.1:(\d+)/login#.+", link)[1])
+        # The daemon is on this machine too, and has its own port.
+        assert f":{port}/" not in user.lab.swarmlet("dashboard")
+        with urllib.request.urlopen(link) as page:
+            assert b"<html" in page.read()
+
+        dashboard.send_signal(signal.SIGINT)
+        assert dashboard.wait() == 130
+
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", port))
+
+
+def test_a_server_without_forwarding_serves_all_but_the_tunnel(user):
+    with user.other_server("strict", "DisableForwarding yes") as port:
+        assert "web" in user.swarmlet("-H", user.url(port=port), "service", "ls")
+        assert "AllowTcpForwarding" in user.swarmlet("-H", user.url(port=port), "dashboard", status=1)
+
+
+def test_a_context_passes_over_a_dead_host_a_dead_daemon_and_a_worker(user):
+    urls = (user.url(port=free_port()), user.url("nobody"), user.url("worker1"), user.url())
+    user.swarmlet("context", "create", "prod", *urls)
+
+    assert "web" in user.swarmlet("--context", "prod", "service", "ls")
+    assert "name it with -H" in user.swarmlet("--context", "prod", "swarm", "leave", "--force", status=1)
+
+    refusal = user.swarmlet("-H", ",".join(urls[:2]), "service", "ls", status=1)
+    assert "Connection refused" in refusal and "Is the swarmlet daemon running?" in refusal
+
+
+def test_an_unknown_host_key_is_explained(user):
+    with running_sshd(user.directory / "unknown", user.key) as port:
+        for words in (("-H", user.url(port=port), "info"), ("swarm", "init", f"127.0.0.1:{port}")):
+            refusal = user.swarmlet(*words, status=1)
+
+            assert "Host key verification failed" in refusal and f'Run "ssh -p {port} ' in refusal
+
+
+def test_a_host_whose_version_has_no_relay_is_reached_too(user):
+    with user.other_server("old") as port:
+        program = user.directory / "old/swarmlet"
+        program.write_text('#!/bin/sh\necho "swarmlet: unknown command: swarmlet $*" >&2\nexit 1\n')
+        program.chmod(0o755)
+
+        assert "web" in user.swarmlet("-H", user.url(port=port), "service", "ls")
