@@ -58,11 +58,11 @@ class Laptop:
 
 
 @contextmanager
-def running_sshd(directory: Path, key: Path, *settings: str) -> Iterator[int]:
+def running_sshd(directory: Path, key: Path, *settings: str, variables: str = "") -> Iterator[int]:
     """Lets this user in with `key`, with this environment's programs; yields its port. It logs to `log`."""
     directory.mkdir()
     port = free_port()
-    variables = f"HOME={directory} PATH={directory}:{Path(sys.executable).parent}:/usr/bin:/bin"
+    variables += f" HOME={directory} PATH={directory}:{Path(sys.executable).parent}:/usr/bin:/bin"
     lines = (
         *settings,
         f"ListenAddress 127.0.0.1:{port}",

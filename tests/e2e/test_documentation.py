@@ -115,7 +115,7 @@ def test_the_tour_works(short_tmp: Path) -> None:
 
 
 def test_first_steps_make_three_daemons_a_swarm(daemons: Daemons, tmp_path: Path) -> None:
-    init, join = (block for block in blocks(FIRST_STEPS) if "swarmlet swarm " in block.commands)
+    *_, init, join = (block for block in blocks(FIRST_STEPS) if "swarmlet swarm " in block.commands)
     first, *others = daemons.nodes
 
     for name, block in ((first, init), *((name, join) for name in others)):
