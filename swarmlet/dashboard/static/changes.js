@@ -107,7 +107,7 @@ const simple = (verb, noun, row, title, text, more = {}) =>
 export const restart = (service) =>
   simple("restart", "service", service, `Restart ${service.name}`, "Its tasks are replaced one after the other, as in an update.");
 
-export const promote = (service) =>
+export const promoteService = (service) =>
   simple("promote", "service", service, `Promote ${service.name}`, "The update goes on: all tasks get the revision that the canaries have.");
 
 export const rebalance = (service) =>

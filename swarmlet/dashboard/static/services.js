@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
-import { Command, Do, FIRST_SERVICE, mayShell, promote, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
+import { Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
 const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
@@ -188,7 +188,7 @@ export function Service({ name }) {
   const files = (kind) => row[`${kind}s`].map((id) => nameOf(kind, id)).join(", ");
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
-        ${row.update.stage === "canary" && html`<${Do} act=${() => promote(row)} kind=${row.update.state === "held" ? "primary" : ""}>Promote<//>`}
+        ${row.update.stage === "canary" && html`<${Do} act=${() => promoteService(row)} kind=${row.update.state === "held" ? "primary" : ""}>Promote<//>`}
         ${row.undo && !row.isRouter && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
         ${row.replicas != null && html`<${Do} act=${() => scale(row)}>Scale<//>`}
         ${!row.isRouter && html`<${Do} act=${() => update(row)}>Update<//>`}
