@@ -48,6 +48,7 @@ def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemo
         manager.create("web", replicas=2)
         # The old tasks go on, as no new one can.
         manager.swarmlet("service", "update", "--detach", "--args", "no-such-program", "web")
+        manager.create("routed", "--detach", "--route", "shop.test:80", *SLEEPER, replicas=0)
         manager.create("lost", "--detach", "--constraint", "node.hostname==nowhere", *SLEEPER)
 
         manager.until(lambda: not _names() - set(ask("label/__name__/values")), "every metric")

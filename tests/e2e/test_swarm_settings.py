@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import docker
 import pytest
 
+from tests.certificates import a_leaf
 from tests.e2e.conftest import SLEEPER, Commands, Daemons
 
 
@@ -48,6 +50,25 @@ def test_a_forced_new_cluster_takes_its_flags_and_keeps_the_rest(
     assert not api.get_unlock_key()["UnlockKey"]
     assert node.rows("node", "ls")[0]["Availability"] == "Active"
     assert "SWMKEY" in node.swarmlet(*force, "--autolock")
+
+
+def test_acme_settings_and_certificates_outlive_dockers_update_and_a_restore(
+    daemons: Daemons, node: Commands, api: docker.APIClient
+) -> None:
+    own, backup = a_leaf("shop.example.com"), str(daemons.directory / "backup")
+    assert "e-mail" in node.swarmlet("swarm", "init", "--acme-email", "ann", fails=True)
+    node.swarmlet("swarm", "init", "--acme-email", "ann@example.com", "--acme-check", "off")
+    node.swarmlet("certificate", "add", "-", stdin=(own.pem + own.key_pem).decode())
+    node.swarmlet("certificate", "sign", "*.office.example.com")
+
+    api.update_swarm(api.inspect_swarm()["Version"]["Index"], api.create_swarm_spec(snapshot_interval=700))
+    node.swarmlet("system", "backup", "--insecure", backup)
+    node.swarmlet("swarm", "leave", "--force")
+    node.swarmlet("system", "restore", backup)
+
+    assert api.inspect_swarm()["Spec"]["ACME"] == {"Email": "ann@example.com", "SkipCheck": True}
+    node.until(lambda: [row["State"] for row in node.rows("certificate", "ls")] == ["valid"] * 2, "both")
+    assert own.key_pem in Path(backup).read_bytes()
 
 
 def test_a_listen_address_takes_effect_and_outlives_the_daemon(

@@ -8,7 +8,7 @@ import socket
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import aiohttp
 import pytest
@@ -34,7 +34,7 @@ class Site:
     def __init__(self, commands):
         self.commands = commands
         self.lab = cluster.Lab.load(commands.directory)
-        self.addresses = {name: self.lab.layout.node(name).address for name in NODES}
+        self.addresses = {node.name: node.address for node in self.lab.layout.nodes}
 
     def swarmlet(self, *words, **options):
         return self.commands.swarmlet(*words, timeout=WAIT_SECONDS, **options)
@@ -84,9 +84,9 @@ class Site:
         return {task["Node"]: task["ID"] for task in self.commands.tasks(ROUTER_NAME)}
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    image = tmp_path_factory.mktemp("routes") / "image.tar"
+@contextmanager
+def running_site(directory, *, managers, workers):
+    image = directory / "image.tar"
     try:
         hosts.require()
         traefik.program()
@@ -95,11 +95,19 @@ def site(tmp_path_factory):
         pytest.skip(str(reason))
     if shutil.which("curl") is None:
         pytest.skip("not installed: curl")
-    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
+    with running_lab(
+        f"--managers={managers}", f"--workers={workers}", "--hosts", runtime="docker"
+    ) as commands:
         site = Site(commands)
         site.lab.load_image(image, IMAGE)
         traefik.use_as_router(commands)
         site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "10s")
+        yield site
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with running_site(tmp_path_factory.mktemp("routes"), managers=1, workers=1) as site:
         assert "Warning" not in site.create("shop", "--replicas=2", "--route", "Shop.Test:8000")
         yield site
 
