@@ -13,7 +13,7 @@ EXPIRES_SOON = timedelta(days=14)
 
 class CertificateState(NamedTuple):
     word: str
-    """One of STATES."""
+    """One of "pending", "failed", "valid", "expiring" and "expired"."""
     detail: str
     """Until when it is valid; empty if there is none."""
     error: str
@@ -23,9 +23,6 @@ class CertificateState(NamedTuple):
         """For a column: "valid until 2027-03-26", "pending: shop.example.com has no address in DNS"."""
         text = f"{self.word} {self.detail}".strip()
         return f"{text}: {self.error}" if self.error else text
-
-
-STATES = ("pending", "failed", "valid", "expiring", "expired")
 
 
 def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateState:

@@ -54,6 +54,8 @@ def _nameplate(value: StoredObject | None) -> StoredObject | None:
         return None
     plate = type(value)(id=value.id)
     plate.spec.name = value.spec.name
+    if isinstance(plate, pb.Certificate) and isinstance(value, pb.Certificate) and value.HasField("issued"):
+        plate.issued.not_after.CopyFrom(value.issued.not_after)
     return plate
 
 
@@ -193,6 +195,8 @@ def _facts(value: StoredObject) -> dict[str, str]:
             if value.update_status.state:
                 facts["updatestate"] = word_of(pb.UpdateState, value.update_status.state)
             return facts
+        case pb.Certificate() if value.HasField("issued"):
+            return {"expires": value.issued.not_after.ToJsonString()}
         case pb.Node():
             facts = {
                 "availability": word_of(pb.NodeAvailability, value.spec.availability),

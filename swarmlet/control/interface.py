@@ -187,7 +187,7 @@ class ControlInterface:
 
     list_certificates = _read(pb.ListCertificatesRequest, pb.ListCertificatesResponse)
     add_certificate = _write(pb.AddCertificateRequest, pb.AddCertificateResponse)
-    renew_route_certificate = _write(pb.RenewRouteCertificateRequest, pb.RenewRouteCertificateResponse)
+    renew_certificate = _write(pb.RenewRouteCertificateRequest, pb.RenewRouteCertificateResponse)
     remove_certificate = _write(pb.RemoveCertificateRequest, pb.RemoveCertificateResponse)
 
     list_networks = _read(pb.ListNetworksRequest, pb.ListNetworksResponse)

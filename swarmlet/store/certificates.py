@@ -26,6 +26,13 @@ def challenge_thumbprint(view: Tables) -> str:
     return "" if cluster is None else cluster.acme_account.thumbprint
 
 
+def forget_attempt(certificate: pb.Certificate) -> None:
+    """Changes a copy: what was done to get the next certificate, and what stood in the way, is over."""
+    certificate.ClearField("order")
+    certificate.ClearField("failure")
+    certificate.ClearField("unreachable")
+
+
 def hide_keys(certificate: pb.Certificate) -> None:
     """Changes a copy that leaves the managers."""
     if certificate.HasField("issued"):

@@ -90,7 +90,6 @@ def test_renewal_closes_no_connection(site, pebble):
     assert pebble.orders == [SHOP] * 2
 
 
-@pytest.mark.slow
 def test_own_certificate_and_then_the_rotating_root_take_over(site, pebble, tmp_path):
     authority = an_authority()
     own = a_leaf("*.example.com", issuer=authority)

@@ -142,7 +142,7 @@ def renew(options: GlobalOptions, args: tuple[str, ...]) -> None:
     Returns at once; "certificate ls" shows the result.
     """
     client = options.connect()
-    method = client.control.RenewRouteCertificate
+    method = client.control.RenewCertificate
     print_each(
         args, lambda name: client.write(method, pb.RenewRouteCertificateRequest(name=_canonical(name)))
     )

@@ -10,7 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import ROUTES_LEVEL, require_feature
 from swarmlet.ca.route_certificates import check_signable, parse_certificate
 from swarmlet.control.base import ControlBase
-from swarmlet.store.certificates import certificate_for
+from swarmlet.store.certificates import certificate_for, forget_attempt
 from swarmlet.store.routes import routed_hosts
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -49,8 +49,7 @@ class RouteCertificates(ControlBase):
             _check_serves_the_same(view, current, issued.names[:] if issued else [spec.name])
             with transaction.edit(current) as changed:
                 changed.spec.CopyFrom(spec)
-                for field in ("order", "failure", "unreachable"):
-                    changed.ClearField(field)
+                forget_attempt(changed)
                 if issued is not None:
                     changed.issued.CopyFrom(issued)
                     changed.ClearField("renew_at")
@@ -59,7 +58,7 @@ class RouteCertificates(ControlBase):
         added = self._shown(_named(self.store.view, spec.name))
         return pb.AddCertificateResponse(certificate=added, index=index, warnings=warnings)
 
-    async def renew_route_certificate(
+    async def renew_certificate(
         self, request: pb.RenewRouteCertificateRequest
     ) -> pb.RenewRouteCertificateResponse:
         def renew(transaction: Transaction) -> None:

@@ -8,7 +8,7 @@ import { clock, href, image, matches, Page, Filter, State, useQuery } from "./pa
 const KEPT = 10_000;
 const DAY = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const NOUNS = { node: "nodes", service: "services", network: "networks", secret: "files", config: "files" };
-const DONE = { create: "created", remove: "removed", update: "changed", run: "one-off task run", export: "exported", import: "imported", move: "move begun", prune: "pruned" };
+const DONE = { create: "created", remove: "removed", update: "changed", run: "one-off task run", export: "exported", import: "imported", move: "move begun", prune: "pruned", renew: "renewal asked for" };
 
 const VOLUME = { claim: "pinned to", release: "released from", abandon: "left behind on" };
 

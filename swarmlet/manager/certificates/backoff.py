@@ -51,7 +51,7 @@ def applies(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> bool:
     """Other settings deserve another attempt at once, except against the same authority's rate limit."""
     if failure.rate_limited:
         return failure.directory_url == settings.directory_url
-    return failure.settings_digest == _digest(settings)
+    return bool(failure.count) and failure.settings_digest == _digest(settings)
 
 
 def idle_until(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -38,15 +39,16 @@ from swarmlet.manager.certificates.outside import (
     T,
 )
 from swarmlet.manager.reconcile import ReconcileLoop
+from swarmlet.store.certificates import forget_attempt
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import WatchOverflow
 
 ATTEMPTS_MAX = 32
-"""At a time. Most of them only check a name."""
+"""At a time, for each source. Most of them only check a name."""
 ORDERS_MAX = 4
 CHECK_SECONDS = (1.0, 30.0)
 """The shortest and the longest pause between two checks of a name."""
-DOUBT_SECONDS = 60.0
+DOUBT_SECONDS = 30.0
 """How long a name that may reach the swarm gets to prove it, for example while the routers start."""
 ORDER_SECONDS = 180.0
 """After that, an order that makes no progress gives way to others, and is resumed later."""
@@ -105,7 +107,7 @@ class _Issuer:
         self._outside = outside
         self._now = now
         self._paces: dict[str, _Pace] = {}
-        self._running: set[str] = set()
+        self._running: dict[str, pb.CertificateSource.ValueType] = {}
         self._orders = asyncio.Semaphore(ORDERS_MAX)
         self._connecting = asyncio.Lock()
         self._wake = asyncio.Event()
@@ -134,16 +136,20 @@ class _Issuer:
         certificates = list(self._store.view.certificates)
         first_info_at = now + RENEWAL_INFO_SECONDS[0]
         self._paces = {c.id: self._paces.get(c.id) or _Pace(first_info_at) for c in certificates}
-        waiting = sorted((self._due_at(c, settings), c.id) for c in certificates if c.id not in self._running)
-        for due_at, certificate_id in waiting:
+        running = Counter(self._running.values())
+        waiting = [c for c in certificates if c.id not in self._running]
+        for due_at, certificate_id, source in sorted(
+            (self._due_at(c, settings, now), c.id, c.spec.source) for c in waiting
+        ):
             if due_at > now:
                 return due_at
-            if len(self._running) < ATTEMPTS_MAX:
-                self._running.add(certificate_id)
+            if running[source] < ATTEMPTS_MAX:
+                running[source] += 1
+                self._running[certificate_id] = source
                 group.create_task(self._attempt(certificate_id, self._paces[certificate_id]))
         return math.inf
 
-    def _due_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+    def _due_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig, now: float) -> float:
         spec, pace = certificate.spec, self._paces[certificate.id]
         if spec.source == pb.CERTIFICATE_SOURCE_USER:
             return math.inf
@@ -152,6 +158,8 @@ class _Issuer:
         ):
             return math.inf
         due_at = self._renewal_at(certificate, settings)
+        if due_at > now and _has_attempt(certificate):
+            return pace.not_before
         if spec.source == pb.CERTIFICATE_SOURCE_ACME:
             due_at = min(due_at, pace.renewal_info_at)
         return max(due_at, pace.not_before, backoff.idle_until(certificate.failure, settings))
@@ -164,7 +172,8 @@ class _Issuer:
     async def _attempt(self, certificate_id: str, pace: _Pace) -> None:
         try:
             certificate, settings = self._store.view.certificates.get(certificate_id), self._settings()
-            if certificate is not None and self._due_at(certificate, settings) <= self._seconds():
+            now = self._seconds()
+            if certificate is not None and self._due_at(certificate, settings, now) <= now:
                 await self._try(certificate, settings, pace)
         except _Superseded:
             pass
@@ -176,15 +185,19 @@ class _Issuer:
             log.exception("certificate not issued", certificate=certificate_id)
             pace.not_before = self._seconds() + backoff.UNAVAILABLE_SECONDS[1]
         finally:
-            self._running.discard(certificate_id)
+            del self._running[certificate_id]
             self._wake.set()
 
     async def _try(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> None:
         is_ordered = certificate.order.url and certificate.order.directory_url == settings.directory_url
+        is_current = self._renewal_at(certificate, settings) > self._seconds()
         try:
-            if certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
+            if is_current and _has_attempt(certificate):
+                # A change of the settings was taken back.
+                await self._edit(certificate, forget_attempt)
+            elif certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
                 await self._sign(certificate)
-            elif self._renewal_at(certificate, settings) > self._seconds():
+            elif is_current:
                 await self._follow_renewal_info(certificate, settings, pace)
             elif is_ordered or await self._may_order(certificate, settings, pace):
                 async with self._orders:
@@ -215,7 +228,8 @@ class _Issuer:
             pace.unreachable_since = now if check.problem else None
         waited = now - (pace.unreachable_since or now)
         is_promising = not check.problem or (check.may_work and waited >= DOUBT_SECONDS)
-        problem = "" if is_promising else check.problem
+        # Behind NAT every renewal begins with doubt, which needs nobody's attention.
+        problem = "" if is_promising or (check.may_work and certificate.HasField("issued")) else check.problem
         await self._edit(certificate, lambda changed: setattr(changed, "unreachable", problem))
         if is_promising and backoff.may_order(certificate.failure, settings, check, now):
             pace.check = check
@@ -308,8 +322,7 @@ class _Issuer:
             changed.renew_at.FromSeconds(
                 renew_at if renew_at > now else max((now + not_after) // 2, now + 60)
             )
-            for name in ("order", "failure", "unreachable"):
-                changed.ClearField(name)
+            forget_attempt(changed)
 
         await self._edit(certificate, change)
         log.info("certificate issued", name=certificate.spec.name, issuer=issued.issuer)
@@ -366,6 +379,10 @@ class _Issuer:
 
     def _seconds(self) -> float:
         return self._now().timestamp()
+
+
+def _has_attempt(certificate: pb.Certificate) -> bool:
+    return certificate.HasField("order") or certificate.HasField("failure") or bool(certificate.unreachable)
 
 
 def _new_account() -> pb.ACMEAccount:

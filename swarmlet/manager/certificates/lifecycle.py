@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTES_LEVEL
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.store.certificates import certificate_for
+from swarmlet.store.certificates import certificate_for, forget_attempt
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -123,8 +123,7 @@ def _set_source(tx: Transaction, certificate_id: str, source: pb.CertificateSour
     if certificate is not None and certificate.spec.automatic:
         with tx.edit(certificate) as changed:
             changed.spec.source = source
-            for field in ("order", "failure", "unreachable"):
-                changed.ClearField(field)
+            forget_attempt(changed)
 
 
 @edit

@@ -74,7 +74,7 @@ async def test_name_behind_nat_is_ordered_although_the_leader_cannot_reach_it(le
     authority.checks[SHOP] = BEHIND_NAT
     await leader.route(SHOP)
 
-    await asyncio.sleep(50)
+    await asyncio.sleep(25)
     assert authority.orders == []
     await leader.valid(SHOP, seconds=30)
 
@@ -175,6 +175,20 @@ async def test_other_directory_is_tried_at_once_and_replaces_the_certificates(le
     )
 
     await leader.until(lambda: {c.issued.signer for c in leader.view.certificates} == {"https://own/dir"}, 10)
+
+
+@virtually
+async def test_mistyped_directory_that_is_taken_back_leaves_no_problem_and_no_order(leader, authority):
+    await leader.route(SHOP)
+    await leader.valid(SHOP)
+    authority.error = OrderError("cannot reach it")
+
+    for url, has_error in (("https://typo/dir", True), ("", False)):
+        await leader.change_cluster(lambda cluster, url=url: setattr(cluster.spec.acme, "directory_url", url))
+        await asyncio.sleep(60)
+        assert bool(leader.state(SHOP).error) == has_error
+
+    assert len(authority.orders) == 1
 
 
 @virtually
