@@ -99,6 +99,9 @@ class _Pace:
     unreachable_since: float | None = None
     check: NameCheck | None = None
     """The one that has led to the present order."""
+    due_at: float = 0
+    due_for: tuple[int, int] | None = None
+    """The versions of the certificate and the cluster that `due_at` is for. Keeps scans short."""
 
 
 class _Issuer:
@@ -133,14 +136,19 @@ class _Issuer:
     def _begin_attempts(self, group: asyncio.TaskGroup) -> float:
         """Begins those that are due, as far as there is room. Returns when the next one is."""
         now, settings = self._seconds(), self._settings()
-        certificates = list(self._store.view.certificates)
-        first_info_at = now + RENEWAL_INFO_SECONDS[0]
-        self._paces = {c.id: self._paces.get(c.id) or _Pace(first_info_at) for c in certificates}
+        cluster, known = self._store.view.cluster() or pb.Cluster(), self._paces
+        self._paces, waiting = {}, []
+        for certificate in self._store.view.certificates:
+            certificate_id, versions = certificate.id, (certificate.version.index, cluster.version.index)
+            pace = self._paces[certificate_id] = known.get(certificate_id) or _Pace(
+                now + RENEWAL_INFO_SECONDS[0]
+            )
+            if pace.due_for != versions:
+                pace.due_at, pace.due_for = self._due_at(certificate, settings, now), versions
+            if certificate_id not in self._running:
+                waiting.append((pace.due_at, certificate_id, certificate.spec.source))
         running = Counter(self._running.values())
-        waiting = [c for c in certificates if c.id not in self._running]
-        for due_at, certificate_id, source in sorted(
-            (self._due_at(c, settings, now), c.id, c.spec.source) for c in waiting
-        ):
+        for due_at, certificate_id, source in sorted(waiting):
             if due_at > now:
                 return due_at
             if running[source] < ATTEMPTS_MAX:
@@ -186,6 +194,7 @@ class _Issuer:
             pace.not_before = self._seconds() + backoff.UNAVAILABLE_SECONDS[1]
         finally:
             del self._running[certificate_id]
+            pace.due_for = None
             self._wake.set()
 
     async def _try(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> None:
