@@ -195,8 +195,8 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateResponse.FromString,
                 _registered_method=True)
-        self.RenewRouteCertificate = channel.unary_unary(
-                '/swarmlet.v1.Control/RenewRouteCertificate',
+        self.RenewCertificate = channel.unary_unary(
+                '/swarmlet.v1.Control/RenewCertificate',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.FromString,
                 _registered_method=True)
@@ -542,7 +542,7 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RenewRouteCertificate(self, request, context):
+    def RenewCertificate(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -886,8 +886,8 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.AddCertificateResponse.SerializeToString,
             ),
-            'RenewRouteCertificate': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenewRouteCertificate,
+            'RenewCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewCertificate,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.SerializeToString,
             ),
@@ -1912,7 +1912,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def RenewRouteCertificate(request,
+    def RenewCertificate(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1925,7 +1925,7 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/swarmlet.v1.Control/RenewRouteCertificate',
+            '/swarmlet.v1.Control/RenewCertificate',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RenewRouteCertificateResponse.FromString,
             options,

@@ -77,7 +77,7 @@ class ControlStub:
     RemoveSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveSecretRequest, _control_pb2.RemoveSecretResponse]
     ListCertificates: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListCertificatesRequest, _control_pb2.ListCertificatesResponse]
     AddCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddCertificateRequest, _control_pb2.AddCertificateResponse]
-    RenewRouteCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]
+    RenewCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]
     RemoveCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveCertificateRequest, _control_pb2.RemoveCertificateResponse]
     ListNetworks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListNetworksRequest, _control_pb2.ListNetworksResponse]
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]
@@ -144,7 +144,7 @@ class ControlAsyncStub(ControlStub):
     RemoveSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveSecretRequest, _control_pb2.RemoveSecretResponse]  # type: ignore[assignment]
     ListCertificates: _aio.UnaryUnaryMultiCallable[_control_pb2.ListCertificatesRequest, _control_pb2.ListCertificatesResponse]  # type: ignore[assignment]
     AddCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.AddCertificateRequest, _control_pb2.AddCertificateResponse]  # type: ignore[assignment]
-    RenewRouteCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]  # type: ignore[assignment]
+    RenewCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RenewRouteCertificateRequest, _control_pb2.RenewRouteCertificateResponse]  # type: ignore[assignment]
     RemoveCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveCertificateRequest, _control_pb2.RemoveCertificateResponse]  # type: ignore[assignment]
     ListNetworks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListNetworksRequest, _control_pb2.ListNetworksResponse]  # type: ignore[assignment]
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]  # type: ignore[assignment]
@@ -402,7 +402,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.AddCertificateResponse, _abc.Awaitable[_control_pb2.AddCertificateResponse]]: ...
 
     @_abc_1.abstractmethod
-    def RenewRouteCertificate(
+    def RenewCertificate(
         self,
         request: _control_pb2.RenewRouteCertificateRequest,
         context: _ServicerContext,
