@@ -17,7 +17,7 @@ async def test_each_name_is_ordered_once_whenever_the_leader_dies(stage: Scenari
     for number, name in enumerate(names):
         spec = a_spec(f"shop{number}", 0)
         spec.endpoint_spec.routes.add(host=name, target_port=80)
-        await stage.create(spec)
+        service_id = await stage.create(spec)
         # A whole order takes a little over two seconds.
         await asyncio.sleep(0.2 * number + 0.1)
         leader = stage.leader()
@@ -25,5 +25,7 @@ async def test_each_name_is_ordered_once_whenever_the_leader_dies(stage: Scenari
         await asyncio.sleep(3.0)
         stage.world.start(leader)
         await stage.until(lambda name=name: (c := certificate_for(view, name)) and c.HasField("issued"))
+        # With it goes the router, which simulated nodes cannot run.
+        await stage.remove(service_id)
 
     assert [order.name for order in authority.orders] == names
