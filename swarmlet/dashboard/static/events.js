@@ -49,7 +49,7 @@ export function said({ type, action, facts }) {
     if (action !== "die") return [name, `task ${action}`, "off"];
     return facts.error ? [name, `task failed, ${facts.error.replace(/^task: /, "")}`, "bad"] : [name, "task ended", "off"];
   }
-  if (action === "exec" || action === "attach") return [facts.name, `${action === "exec" ? `${facts.program ?? "a command"} run in` : "attached to"} ${facts.task}`, "ok"];
+  if (action === "exec" || action === "attach") return [facts.name, `${action === "exec" ? `ran ${facts.program ?? "a command"} in` : "attached to"} ${facts.task}`, "ok"];
   if (type === "volume" && VOLUME[action]) return [facts.name, `${VOLUME[action]} ${facts.node}`, action === "abandon" ? "bad" : "ok"];
   const changes = Object.keys(facts)
     .filter((key) => key.endsWith(".new"))

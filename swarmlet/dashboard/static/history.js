@@ -27,8 +27,8 @@ export function History({ service }) {
   return html`<section><h2>History</h2>
     <${Table} label="History" rows=${rows} id=${(row) => row.number} empty=${found.error}
       columns=${[
-        ["Revision", (row) => html`${row.number} ${row === rows[0] && html`<small class="inline">current</small>`}`],
-        ["Changes", (row) => html`${row.summary}<small>${row.author || "unknown author"}${row.at > 0 && html`, <${Ago} at=${row.at} />`}</small>`],
+        ["Revision", (row) => html`${row.number} ${row === rows[0] && html`<span class="quiet">current</span>`}`],
+        ["Changes", (row) => html`${row.summary}<br /><small>${row.author || "unknown author"}${row.at > 0 && html`, <${Ago} at=${row.at} />`}</small>`],
         ["Actions", actions, "end"],
       ]}
       below=${(row) =>

@@ -9,6 +9,10 @@ from datetime import timedelta
 
 import grpc.aio
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
@@ -17,7 +21,7 @@ from swarmlet.control.audit import AuthoredControl
 from swarmlet.control.events import EVENTS_PER_PAGE
 from swarmlet.control.grpc import add_control_to_server, forwarded_author
 from swarmlet.control.interface import OPERATIONS, CallOptions, Handling
-from swarmlet.control.resources.access import PermittedControl
+from swarmlet.control.resources.access import PermittedControl, author_of
 from swarmlet.store import history as history_module
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store
@@ -342,6 +346,40 @@ async def test_a_forwarded_write_and_command_keep_their_author():
         ("exec", "token", "zoë", "manager1"),
         ("create", "node", "manager1", ""),
     ]
+
+
+async def test_a_login_by_token_is_told_from_one_by_link():
+    desk, access = a_desk(), pb.AccessToken(name="bob", digest=b"d" * 32)
+    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=access))
+
+    stored = await desk.control.get_access_token(pb.GetAccessTokenRequest(digest=access.digest))
+
+    assert author_of(stored.token) == pb.Author(kind="token", name="bob")
+    assert author_of(pb.AccessToken(name="bob")) == pb.Author(kind="link", name="bob")
+
+
+async def test_certificates_are_recorded_without_their_keys():
+    desk = a_desk()
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "shop.test")])
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), 1, NOW - timedelta(1), NOW + timedelta(90))
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName("shop.test")]), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    pem = certificate.public_bytes(Encoding.PEM) + key.private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
+    )
+
+    await as_ann(desk).add_certificate(pb.AddCertificateRequest(pem=pem))
+    await as_ann(desk).remove_certificate(pb.RemoveCertificateRequest(name="shop.test"))
+
+    events = await recorded(desk)
+    assert [(e.type, e.attributes["name"], e.attributes["operation"]) for e in events] == [
+        ("certificate", "shop.test", "AddCertificate"),
+        ("certificate", "shop.test", "RemoveCertificate"),
+    ]
+    assert all(b"BEGIN" not in event.SerializeToString() for event in events)
 
 
 def test_what_is_recorded_is_denied_to_viewers():
