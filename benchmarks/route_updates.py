@@ -140,6 +140,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
     for how, outcome in outcomes.items():
         report.figure(f"{whose}, {how}: requests", outcome.total, at_least=1)
         report.figure(f"{whose}, {how}: failed", outcome.failed, at_most=None if options.peer else 0)
+        report.figure(f"{whose}, {how}: p50", outcome.latency(0.5), unit="s")
         report.figure(f"{whose}, {how}: p99", outcome.latency(0.99), unit="s")
         report.rows.append(("  failed because", outcome.reasons(), "", ""))
 
