@@ -9,6 +9,7 @@ import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -18,7 +19,10 @@ from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.lab import cluster, hosts
+from tests.browser import chromium
+from tests.browser.conftest import visiting
 from tests.e2e.conftest import running_lab
+from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import echo_server, traefik
 from tests.network.hosts import has_ipv6
@@ -213,6 +217,60 @@ def test_a_task_stops_only_after_its_requests(site):
         site.update("shop", "--force")
 
         assert slow.result() == "shop"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not chromium.PROGRAM, reason="needs Chromium: apt-get install chromium")
+async def test_a_browser_follows_the_redirect_opens_a_websocket_and_finds_the_route_on_the_dashboard(site):
+    manager = site.addresses["manager1"]
+    await asyncio.to_thread(restart_daemon, site.commands, "manager1", "--dashboard-addr", f"{manager}:8377")
+    await asyncio.to_thread(site.commands.mend)
+    echo = f"""new Promise((done) => {{
+        const socket = new WebSocket("wss://{SHOP}/");
+        socket.onopen = () => socket.send("hello");
+        socket.onmessage = (event) => done(event.data);
+    }})"""
+    names = f"--host-resolver-rules=MAP {SHOP} {site.addresses['worker1']}"
+
+    async with chromium.a_browser(names, "--ignore-certificate-errors", "--no-proxy-server") as browser:
+        page = await browser.page()
+        await page.go(f"http://{SHOP}/cart")
+        await page.sees('"path": "/cart"')
+        protocol = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
+        assert await page.run(f"[location.href, {protocol}]") == [f"https://{SHOP}/cart", "h2"]
+        assert await page.run(echo) == "hello"
+
+        async with visiting(browser, site.commands) as page:
+            origin = await page.run("location.origin")
+            for service in ("shop", ROUTER_NAME):
+                await page.go(f"{origin}/services/{service}")
+                table = "document.querySelector('table[aria-label=Routes]')?.innerText"
+                await page.until(f"/{SHOP}.*8000.*valid until/s.test({table})")
+                await page.picture(Path(f"/tmp/routes/{service}.png"))
+
+
+@pytest.mark.slow
+def test_routes_are_no_fault_of_the_network_and_the_router_can_be_restarted(site):
+    before = site.routers()
+
+    site.swarmlet("network", "diagnose")
+    site.swarmlet("service", "restart", ROUTER_NAME)
+
+    assert site.routers().keys() == before.keys()
+    assert set(site.routers().values()).isdisjoint(before.values())
+    assert [site.service_at(f"https://{SHOP}/", node) for node in NODES] == ["shop", "shop"]
+
+
+@pytest.mark.slow
+def test_an_image_that_cannot_be_had_leaves_the_routers_running(site):
+    before = site.routers()
+
+    site.swarmlet("swarm", "update", "--router-image", "swarmlet.invalid/missing:1")
+    site.until(lambda: "paused" in site.swarmlet("service", "inspect", "--pretty", ROUTER_NAME), "a pause")
+
+    assert site.routers() == before
+    site.swarmlet("swarm", "update", "--router-image", traefik.IMAGE)
+    site.until(lambda: site.commands.replicas(ROUTER_NAME) == "2/2", "all is as before")
 
 
 @pytest.mark.slow
