@@ -9,7 +9,6 @@ import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -246,7 +245,6 @@ async def test_a_browser_follows_the_redirect_opens_a_websocket_and_finds_the_ro
                 await page.go(f"{origin}/services/{service}")
                 table = "document.querySelector('table[aria-label=Routes]')?.innerText"
                 await page.until(f"/{SHOP}.*8000.*valid until/s.test({table})")
-                await page.picture(Path(f"/tmp/routes/{service}.png"))
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ import click
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
+from swarmlet.api.routes.router import is_router
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
@@ -130,7 +131,7 @@ def _upgrade(client: Client, node: pb.Node, host: Host, settings: Settings) -> N
 
     def wait_for_tasks() -> str:
         tasks = client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
-        count = sum(map(is_occupying, tasks))
+        count = sum(is_occupying(task) and not is_router(task) for task in tasks)
         return f"{count} of its tasks have not ended" if count else ""
 
     with host.step("wait for the other managers"):
