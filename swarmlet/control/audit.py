@@ -224,6 +224,8 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     request = call.request
     if isinstance(request, pb.RecordExecRequest) and (task := view.tasks.get(request.task_id)) is not None:
         return _exec_event(view, task, request.program)
+    if isinstance(request, pb.RunTaskRequest):
+        return _run_event(view, request)
     action, _, kind = call.operation.name.partition("_")
     # Docker has no events of tasks: what users do with one is an event of its service.
     kind = "service" if kind == "task" else kind
@@ -258,11 +260,25 @@ def _texts_of(request: Message | None) -> dict[str, str]:
 def _exec_event(view: Tables, task: pb.Task, program: str) -> pb.Event:
     event = pb.Event(type="service", action="exec" if program else "attach", actor_id=task.service_id)
     event.attributes.update(name=task.service_name, task=task.name, node=view.hostname(task.node_id))
+    _add_program(event, program)
+    return event
+
+
+def _run_event(view: Tables, request: pb.RunTaskRequest) -> pb.Event:
+    """Recorded with the creation of its task, so the service exists."""
+    service = find_named(view.services, request.reference.partition(".")[0])
+    event = pb.Event(
+        type="service", action="run", actor_id=service.id, attributes={"name": service.spec.name}
+    )
+    _add_program(event, next(filter(None, (*request.entrypoint, *request.spec.command)), ""))
+    return event
+
+
+def _add_program(event: pb.Event, program: str) -> None:
     # A whole command line may have been quoted as one word, with variables before the program.
     word = program.strip().partition(" ")[0]
     if word and "=" not in word:
         event.attributes["program"] = word
-    return event
 
 
 def _changed_fields(old: StoredObject | None, new: StoredObject | None) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, suppress
 from datetime import datetime
@@ -38,8 +39,11 @@ NO_NODE_SECONDS = 5.0
 STOP_GRACE_PERIOD_NS = 2 * 10**9
 """Short, as nobody waits for it: a container's first process often ignores the stop signal."""
 RETRY_SECONDS = 0.5
-# A shell's exit codes, and Docker's.
-_EXIT_CODES = {"executable file not found": 127, "no such file or directory": 127, "permission denied": 126}
+# A shell's exit codes, and Docker's, by what both runtimes say after the program's name in quotes.
+_EXIT_CODES = {
+    r'": (executable file not found|stat .*: no such file or directory)': 127,
+    r'": (permission denied|is a directory)': 126,
+}
 
 log = structlog.get_logger(__name__)
 
@@ -195,8 +199,7 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
 
 def _exit_code_of(error: str) -> int | None:
     """None unless the command itself cannot be run."""
-    found = (code for words, code in _EXIT_CODES.items() if "exec: " in error and words in error)
-    return next(found, None)
+    return next((code for words, code in _EXIT_CODES.items() if re.search(words, error)), None)
 
 
 def _is_new_run(change: Change) -> bool:

@@ -162,6 +162,9 @@ def test_a_one_off_task_has_streams_a_terminal_and_an_exit_code(calm: Commands) 
     interrupted = "trap 'exit 7' INT; test -t 0 && echo ready >/dev/tty; while :; do sleep 0.1; done"
     assert typed(calm, "idle", "sh", "-c", interrupted, keys=b"\x03")[1] == 7
 
+    recorded = calm.swarmlet("system", "events", "--since", "1h", "--until", "0s", "--filter", "event=run")
+    assert "program=no-such-program" in recorded and "author=user:" in recorded
+
     calm.until(lambda: not calm.tasks("idle", running=False), "no task is left")
     calm.swarmlet("service", "rm", "idle")
     calm.swarmlet("secret", "rm", "run-key")
