@@ -6,12 +6,15 @@ Shared by all that have to come to the same result: the manager, which replaces 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from copy import deepcopy
 from datetime import datetime
+from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.port_targets import serves
+from swarmlet.api.port_targets import ports_of_task, serves
 
 IN_PROGRESS = "update in progress"
 
@@ -53,6 +56,19 @@ class Revision:
                 copy.ClearField("placement")
             verdict = self._verdicts[key] = (differs, mine == desired)
         return verdict
+
+
+def revision_digest(spec: pb.ServiceSpec) -> bytes:
+    """Of what makes a rollout. As JSON, since protobuf's encoding may differ between managers."""
+    # Slow to import for commands.
+    from google.protobuf.json_format import MessageToDict
+
+    template = deepcopy(spec.task_template)
+    template.ClearField("placement")
+    template.container_spec.ClearField("pull_auth")
+    parts = [MessageToDict(message) for message in (template, *spec.pre_start.steps)]
+    ports = ports_of_task(spec.endpoint_spec)
+    return sha256(json.dumps([parts, ports], sort_keys=True).encode()).digest()
 
 
 def has_gates(spec: pb.ServiceSpec) -> bool:

@@ -17,7 +17,7 @@ from swarmlet.control.difference import Difference, differences
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.plan import PayloadChange, Plan, is_paused
 from swarmlet.stack.state import Cluster, State, read_service_state
-from swarmlet.stack.tasks import TaskChanges, task_changes
+from swarmlet.stack.tasks import TaskChanges, add_gates, task_changes
 from swarmlet.util.diff import difference
 
 CREATE, UPDATE, RESUME, REMOVE = "create", "update", "resume", "remove"
@@ -62,6 +62,7 @@ class _Target:
     is_written: bool = True
     """Whether it gets an update even if nothing differs, which resumes a paused one."""
     after: Sequence[str] = ()
+    is_rollback: bool = False
 
 
 async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
@@ -96,7 +97,7 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
         raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
     spec = checked_update(state, current, current.previous_spec, is_rollback=True)
-    return await _of_services(cluster, [_Target(current, spec)], state)
+    return await _of_services(cluster, [_Target(current, spec, is_rollback=True)], state)
 
 
 # ---- secrets and configs
@@ -265,3 +266,5 @@ async def _add_tasks(cluster: Cluster, found: Sequence[tuple[_Target, Change]], 
             change.tasks = task_changes(None, target.spec, (), nodes)
         else:
             change.tasks = task_changes(target.current.spec, target.spec, tasks[target.current.id], nodes)
+        if target.spec is not None and not target.is_rollback:
+            add_gates(change.tasks, target.current, target.spec)

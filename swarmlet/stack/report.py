@@ -52,9 +52,11 @@ def tasks_in_words(change: Change) -> str:
     if change.tasks is None:
         return ""
     counts = _counts(change)
+    gates = "; pre_start runs first" if change.tasks.pre_start_steps else ""
+    gates += f"; the update is held after {change.tasks.held_after}" if change.tasks.held_after else ""
     if not any(counts[word] for word in ("Replaced", "Created", "Removed")):
-        return "Tasks: none replaced" if counts["Kept"] else ""
-    return f"Tasks: {', '.join(f'{number} {word.lower()}' for word, number in counts.items() if number)}"
+        return f"Tasks: none replaced{gates}" if counts["Kept"] or gates else ""
+    return f"Tasks: {', '.join(f'{n} {word.lower()}' for word, n in counts.items() if n)}{gates}"
 
 
 def unplaced_in_words(change: Change) -> Iterator[str]:
@@ -95,6 +97,10 @@ def _change(change: Change) -> dict[str, Any]:
     if change.kind == "service":
         found["After"] = list(change.after)
         found["Tasks"] = _counts(change)
+        if change.tasks is not None and change.tasks.pre_start_steps:
+            found["PreStartSteps"] = change.tasks.pre_start_steps
+        if change.tasks is not None and change.tasks.held_after:
+            found["HeldAfter"] = change.tasks.held_after
         found["Unplaced"] = (
             None
             if change.unplaced is None

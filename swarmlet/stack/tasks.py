@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.jobs import is_job, schedule_of
-from swarmlet.api.revision import Revision
+from swarmlet.api.revision import Revision, has_gates, revision_digest
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running, is_terminal
 
 Slot = tuple[int, str]
@@ -27,6 +27,10 @@ class TaskChanges:
     replaced: list[pb.Task] = field(default_factory=list)
     removed: list[pb.Task] = field(default_factory=list)
     created: list[Slot] = field(default_factory=list)
+    pre_start_steps: int = 0
+    """How many run before any task gets the new revision."""
+    held_after: int = 0
+    """The number of canaries, if the rollout is held at them."""
 
 
 def task_changes(
@@ -36,6 +40,7 @@ def task_changes(
     nodes: Mapping[str, pb.Node],
 ) -> TaskChanges:
     """`current` is None for a new service, `spec` for one that is removed; `tasks` are all that it has."""
+    tasks = [task for task in tasks if not task.one_off]
     if spec is None:
         return TaskChanges(removed=list(filter(is_desired, tasks)))
     if is_job(spec.mode):
@@ -123,3 +128,20 @@ def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
         on_node[task.node_id] += is_running(task)
         ranks.append((not is_running(task), on_node[task.node_id] * is_running(task), slot))
     return [slot for *_, slot in sorted(ranks, reverse=True)]
+
+
+def add_gates(changes: TaskChanges, current: pb.Service | None, spec: pb.ServiceSpec) -> None:
+    """Adds what holds the rollout of `spec` back; not for a rollback, which nothing does."""
+    if not has_gates(spec):
+        return
+    gate, digest = pb.RolloutGate() if current is None else current.gate, revision_digest(spec)
+    is_new = current is None or digest != revision_digest(current.spec)
+    if digest == gate.stable_digest or not (is_new or gate.stage):
+        return
+    if is_new:
+        changes.pre_start_steps = len(spec.pre_start.steps)
+    elif gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        changes.pre_start_steps = len(spec.pre_start.steps) - gate.step
+    slots = len(changes.kept) + len(changes.replaced) + len(changes.created)
+    if changes.replaced and spec.canary.tasks < slots:
+        changes.held_after = spec.canary.tasks

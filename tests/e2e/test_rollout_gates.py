@@ -120,16 +120,17 @@ def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(calm: Commands,
 def test_a_stack_says_why_pre_start_failed_and_deploying_again_tries_again(
     calm: Commands, tmp_path: Path
 ) -> None:
-    def deploy(version: int, *, fails: bool = False) -> str:
+    def deploy(version: int, *flags: str, fails: bool = False) -> str:
         (tmp_path / "stack.yml").write_text(STACK.format(version=version, directory=tmp_path))
-        words = ("stack", "deploy", "--resolve-image=never", "-c", str(tmp_path / "stack.yml"), "shop")
-        return calm.swarmlet(*words, fails=fails)
+        words = ("stack", "deploy", "--resolve-image=never", "-c", str(tmp_path / "stack.yml"))
+        return calm.swarmlet(*words, *flags, "shop", fails=fails)
 
     try:
         said = deploy(1, fails=True)
         assert "shop_app: pre_start step 2 of 2 failed: task: non-zero exit (1)" in said
         assert "| table is full\nNo task was started" in said
         assert calm.replicas("shop_app") == "0/2 (pre_start failed)"
+        assert "Tasks: 2 created; pre_start runs first\n" in deploy(1, "--dry-run")
         assert "table is full" in calm.swarmlet("service", "logs", "shop_app.pre_start")
         (tmp_path / "ok").touch()
         deploy(1)
@@ -137,6 +138,7 @@ def test_a_stack_says_why_pre_start_failed_and_deploying_again_tries_again(
         assert (tmp_path / "runs").read_text() == "first service\nsecond step\nsecond step\n"
 
         (tmp_path / "ok").unlink()
+        assert "2 replaced; pre_start runs first; the update is held after 1" in deploy(2, "--dry-run")
         assert "The old tasks stay" in deploy(2, fails=True)
         assert "still paused" in calm.swarmlet("service", "scale", "shop_app=3")
         assert images(calm, "shop_app") == {"app:1": 3}

@@ -260,6 +260,7 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         and spec.task_template == current.spec.task_template
         and spec.endpoint_spec == current.spec.endpoint_spec
         and spec.pre_start.steps == current.spec.pre_start.steps
+        and (spec.canary == current.spec.canary or current.update_status.state != pb.UPDATE_STATE_HELD)
     )
     # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
     goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)

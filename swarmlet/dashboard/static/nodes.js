@@ -91,7 +91,7 @@ const NAMES = 14;
 function drawn(rows, chosen, isDense) {
   const tasks = rows.filter(isThere).sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.slot - b.slot));
   const here = (name) => (!chosen ? "" : name === chosen ? "chosen" : "faded");
-  const nameOf = (task) => (task.slot ? `${task.name}.${task.slot}` : task.name);
+  const nameOf = (task) => (task.slot ? `${task.name}.${task.oneOff ?? task.slot}` : task.name);
   const square = (task) =>
     html`<i key=${task.id} class="task ${task.state === "running" ? "" : "wait"} ${here(task.name)}" data-service=${task.name} title="${nameOf(task)}, ${task.state}"></i>`;
   const groups = new Map();

@@ -8,16 +8,18 @@ canaries keep their revision, and new ones get the stable one: the revision from
 
 from __future__ import annotations
 
-import json
-from copy import deepcopy
 from datetime import datetime
-from hashlib import sha256
-
-from google.protobuf.json_format import MessageToDict
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import ports_of_task
-from swarmlet.api.revision import IN_PROGRESS, Revision, has_gates, is_held_back, is_unseen, release
+from swarmlet.api.revision import (
+    IN_PROGRESS,
+    Revision,
+    has_gates,
+    is_held_back,
+    is_unseen,
+    release,
+    revision_digest,
+)
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import task_model, unchanged_service
@@ -45,7 +47,7 @@ def review(tx: Transaction, service_id: str, now: datetime) -> None:
         if not has_gates(service.spec):
             release(changed, now)
             changed.ClearField("gate")
-        elif (digest := _digest(service.spec)) != gate.digest:
+        elif (digest := revision_digest(service.spec)) != gate.digest:
             _begin(tx.view, changed, digest, now)
         elif gate.stage == pb.ROLLOUT_STAGE_CANARY and not service.spec.canary.tasks:
             release(changed, now)
@@ -54,16 +56,6 @@ def review(tx: Transaction, service_id: str, now: datetime) -> None:
                 pb.UpdateStatus(state=pb.UPDATE_STATE_UPDATING, message=IN_PROGRESS)
             )
             changed.update_status.started_at.FromDatetime(now)
-
-
-def _digest(spec: pb.ServiceSpec) -> bytes:
-    """Of what makes a rollout. As JSON, since protobuf's encoding may differ between managers."""
-    template = deepcopy(spec.task_template)
-    template.ClearField("placement")
-    template.container_spec.ClearField("pull_auth")
-    parts = [MessageToDict(message) for message in (template, *spec.pre_start.steps)]
-    ports = ports_of_task(spec.endpoint_spec)
-    return sha256(json.dumps([parts, ports], sort_keys=True).encode()).digest()
 
 
 def _begin(view: Tables, service: pb.Service, digest: bytes, now: datetime) -> None:
