@@ -118,10 +118,13 @@ def _with_gates(rng: random.Random, steps: list[Step], seconds: float) -> Iterat
         gates = {
             "canary": rng.choice([0, 1, 1, 2]),
             "canary_wait_seconds": rng.choice([0.0, 0.0, 3.0]),
-            "pre_start_seconds": rng.choice([None, 0.0, 1.0, 5.0]),
+            "pre_start_seconds": rng.choice([None, 0.0, 0.5, 2.0]),
         }
-        yield Step(step.at, step.act, {**step.args, **gates})
-        at, whose = step.at, {"user": step.args["user"], "name": step.args["name"]}
+        # So that a hold is often reached before the user's next wish.
+        brisk = {"replicas": 3, "monitor_seconds": 0.2, "delay_seconds": 0.0, "image": "ok:0", "cpus": 0}
+        yield Step(step.at, step.act, {**step.args, **gates, **(brisk if gates["canary"] else {})})
+        at, whose = step.at + 3.0, {"user": step.args["user"], "name": step.args["name"]}
+        yield Step(at, "update", {**whose, "image": "ok:first"})
         while (at := at + rng.expovariate(1 / 8.0)) < seconds:
             wishes = [{"promote": True}, {"rollback": True}, {}, {"image": f"ok:{rng.randrange(1000)}"}]
             yield Step(at, "update", {**whose, **rng.choice(wishes)})
