@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -31,3 +32,17 @@ def test_the_daemon_ends_although_a_call_to_the_engine_does_not() -> None:
     )
 
     assert (done.returncode, done.stderr) == (3, "stopped")
+
+
+def test_the_default_authority_is_lets_encrypt_except_in_tests() -> None:
+    script = A_DAEMON_WITH_A_THREAD_THAT_WAITS.replace('"stopped"', "config.acme_directory")
+    outside = {name: value for name, value in os.environ.items() if name != "SWARMLET_ACME_DIRECTORY"}
+
+    directories = [
+        subprocess.run(
+            [sys.executable, "-c", script], env=env, capture_output=True, text=True, timeout=100
+        ).stderr
+        for env in (os.environ, outside)
+    ]
+
+    assert directories == ["", "https://acme-v02.api.letsencrypt.org/directory"]

@@ -205,3 +205,12 @@ async def test_silent_public_address_may_be_the_swarm_s_nat(leader, pebble, monk
     check = await name_check.check_name("nat.example.com", "print", pebble.resolver, [node])
 
     assert check.problem and check.may_work == may_work
+
+
+async def test_without_a_resolver_names_are_looked_up_as_the_host_does(leader):
+    await leader.change_cluster(lambda cluster: setattr(cluster.acme_account, "thumbprint", "print"))
+
+    check = await name_check.check_name("localhost", "print", "", [])
+
+    # Nothing listens at ::1.
+    assert SWARM in check.addresses and (check.may_work or not check.problem)
