@@ -220,7 +220,7 @@ _HEAD = """# Docker's commands, flag by flag
 
 Every swarm command and flag of Docker 28, and what Swarmlet does with it. `python -m tools.parity` generates
 this page from the commands themselves. Tests keep it current, and compare the specs that both command lines
-create.
+create. [Compared](compared.md#what-behaves-differently) lists where the behaviour differs.
 """
 
 
