@@ -19,6 +19,7 @@ from swarmlet.control.resources.services import check_level, updated_spec
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
+from swarmlet.control.validation.routes import restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.stack.state import State
@@ -59,6 +60,8 @@ def checked_update(
 ) -> pb.ServiceSpec:
     """The spec that the update of one service would store. Raises what the cluster would refuse it with."""
     view = _copy(state)
+    if current.spec.endpoint_spec.is_router:
+        return restarted_router(current.spec, None if is_rollback else requested)
     if is_rollback:
         spec = deepcopy(requested)
         resolve_networks(view, spec)

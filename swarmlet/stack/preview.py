@@ -5,6 +5,7 @@ For dry runs and the dashboard. It only reads, and never has the data of a secre
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -12,6 +13,7 @@ from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.control.difference import Difference, differences
 from swarmlet.stack.checks import checked_update
@@ -27,6 +29,8 @@ _DIFF_BYTES_MAX: Final = 64 * 1024
 """Of a config whose changed lines are shown."""
 _SECRET_LENGTH_MIN: Final = 4
 """Shorter data is part of too many values by chance."""
+_NAMING: Final = re.compile(r"^Name$|\.Image$|\[com\.docker\.stack\.|\.(Secrets|Configs|Networks)\[")
+"""Settings that name objects: to hide the image `postgres:17` would give the password `postgres` away."""
 _CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
 
 
@@ -34,7 +38,7 @@ _CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
 class Change:
     action: str
     kind: str
-    """One of "network", "secret", "config" and "service"."""
+    """One of "network", "secret", "config", "service" and "router"."""
     name: str
     settings: list[Difference] = field(default_factory=list)
     """Of a new object: all that it has."""
@@ -161,12 +165,13 @@ def _hide_secrets(changes: Iterable[Change], secrets: Iterable[pb.SecretSpec]) -
 
     for change in changes if texts else ():
         change.settings = [
-            replace(each, old=None, new=None, is_hidden=True) if has_secret([each.old, each.new]) else each
+            replace(each, old=None, new=None, is_hidden=True)
+            if not _NAMING.search(each.path) and has_secret([each.old, each.new])
+            else each
             for each in change.settings
         ]
-        if has_secret("\n".join(line[1:] for line in change.lines if line[0] != "-")) or has_secret(
-            "\n".join(line[1:] for line in change.lines if line[0] != "+")
-        ):
+        # Both texts, as far as they are shown.
+        if has_secret(["\n".join(line[1:] for line in change.lines if line[0] != sign) for sign in "+-"]):
             change.lines = []
             change.settings.append(Difference("Data", is_hidden=True))
 
@@ -197,7 +202,8 @@ async def _of_services(
             warnings += response.warnings
     found = [(target, change) for target, change in found if change.action]
     await _add_tasks(cluster, found, state)
-    return Preview([change for _, change in found], list(dict.fromkeys(warnings)))
+    changes = [*(change for _, change in found), *await _of_router(cluster, [target for target, _ in found])]
+    return Preview(changes, list(dict.fromkeys(warnings)))
 
 
 def _of_service(target: _Target, network_names: Mapping[str, str]) -> Change:
@@ -268,3 +274,16 @@ async def _add_tasks(cluster: Cluster, found: Sequence[tuple[_Target, Change]], 
             change.tasks = task_changes(target.current.spec, target.spec, tasks[target.current.id], nodes)
         if target.spec is not None and not target.is_rollback:
             add_gates(change.tasks, target.current, target.spec)
+
+
+async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[Change]:
+    """The swarm creates the router's service with the first route, and removes it with the last."""
+    had = {t.current.id for t in targets if t.current is not None and t.current.spec.endpoint_spec.routes}
+    will_have = any(target.spec is not None and target.spec.endpoint_spec.routes for target in targets)
+    if bool(had) == will_have:
+        return []
+    if any(
+        s.spec.endpoint_spec.routes and s.id not in had for s in (await cluster("list_services")).services
+    ):
+        return []
+    return [Change(CREATE if will_have else REMOVE, "router", ROUTER_NAME)]

@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from swarmlet.compose import IMAGE_LABEL
 from swarmlet.control.difference import Difference
 from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Change, Preview
 
 _SIGNS: Final = {CREATE: "+", UPDATE: "~", RESUME: "~", REMOVE: "-"}
-_SUMMARY: Final = ("TaskTemplate.ContainerSpec.Image", "Mode.", "EndpointSpec.Ports")
+_IMAGE: Final = "TaskTemplate.ContainerSpec.Image"
+_SUMMARY: Final = (_IMAGE, "Mode.", "EndpointSpec.Ports", "EndpointSpec.Routes")
 """What the text says of a new object: its file has the rest."""
 
 
@@ -45,7 +47,11 @@ def headline(change: Change) -> str:
 
 
 def shown_settings(change: Change) -> list[Difference]:
-    return [each for each in change.settings if change.action != CREATE or each.path.startswith(_SUMMARY)]
+    if change.action == CREATE:
+        return [each for each in change.settings if each.path.startswith(_SUMMARY)]
+    # A stack's label only repeats the image.
+    repeated = f"Labels[{IMAGE_LABEL}]" if any(each.path == _IMAGE for each in change.settings) else ""
+    return [each for each in change.settings if each.path != repeated]
 
 
 def tasks_in_words(change: Change) -> str:

@@ -15,6 +15,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision, has_gates, revision_digest
+from swarmlet.api.routes.router import availability_for
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running, is_terminal
 
 Slot = tuple[int, str]
@@ -100,7 +101,7 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
     is_away = node.status.state == pb.NODE_STATE_DOWN or is_shutting_down(node)
     if is_away or not node_matches(spec.task_template.placement.constraints, node):
         return pb.NODE_AVAILABILITY_DRAIN
-    return node.spec.availability
+    return availability_for(node, spec.endpoint_spec)
 
 
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:

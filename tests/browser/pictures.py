@@ -32,6 +32,7 @@ JSON.parse = (text) => {
   const found = parse(text), plots = found?.plots;
   const noise = (x) => Math.sin(x / 9) + Math.sin(x * 1.7) / 2 + Math.sin(x * x) / 2;
   for (const use of Object.values(found?.use?.services ?? {})) use.splice(0, 2, 43, 121 * 2 ** 20);
+  for (const use of Object.values(found?.use?.tasks ?? {})) use.splice(0, 2, 7, 20.2 * 2 ** 20);
   if (!plots?.cpu) return found;
   const isBad = (x) => x > 42 && x <= 84;
   plots.cpu = plots.cpu.map((_, x) => (isBad(x) ? 96 + 12 * noise(x) : 42 + 6 * noise(x)));
@@ -72,16 +73,19 @@ async def _take(lab: Commands, directory: Path | None) -> None:
         page = await browser.page()
         await page.go(lab.swarmlet("dashboard").strip())
         await page.sees("unknown key")
-        await page.call("Page.addScriptToEvaluateOnNewDocument", source=AN_HOUR)
         if directory is not None:
+            await page.call("Page.addScriptToEvaluateOnNewDocument", source=AN_HOUR)
             await _take_all(page, directory)
             return
         origin = await page.run("location.origin")
         for name, address, text in VIEWS:
+            if name == "service":
+                await page.call("Page.addScriptToEvaluateOnNewDocument", source=AN_HOUR)
             await page.show_as(width=1280, height=800, scale=1.5)
             await page.go(origin + address)
             await page.sees(text)
             await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
+            await page.until("!document.querySelector('.plot') || document.querySelector('tbody .bar')")
             await page.picture(PICTURES / f"{name}.png")
 
 

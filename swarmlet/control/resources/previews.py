@@ -36,7 +36,8 @@ class Previews(Services):
                 container.pull_auth = container.pull_auth or stored
                 found.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
                 check_volumes_stay(self.store.view, current, spec)
-            if current is None or spec not in (current.spec, current.previous_spec):
+            is_known = current is not None and spec in (current.spec, current.previous_spec)
+            if not is_known and not spec.endpoint_spec.is_router:
                 validate_service_spec(spec)
             found.warnings.extend(self._warnings(spec, None if current is None else current.spec))
         unplaced = await self.try_placement(self.store.view, request, self.now())

@@ -84,33 +84,34 @@ export function Node({ name }) {
 // ---- the map
 
 const DENSE_NODES = 40;
-/** A card has room for so many names, of tasks or else of their services. */
-const NAMES = 14;
+/** For how many names a card has room: of tasks, or else of their services. */
+const roomFor = (nodes) => (nodes > DENSE_NODES ? 0 : nodes > 10 ? 14 : 40);
+const TASK_NAMES = 14;
 
 /** One node's tasks as squares, with names where there is room. Drawn again only when they change: a map has thousands. */
-function drawn(rows, chosen, isDense) {
+function drawn(rows, chosen, room) {
   const tasks = rows.filter(isThere).sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.slot - b.slot));
   const here = (name) => (!chosen ? "" : name === chosen ? "chosen" : "faded");
   const nameOf = (task) => (task.slot ? `${task.name}.${task.oneOff ?? task.slot}` : task.name);
   const square = (task) =>
     html`<i key=${task.id} class="task ${task.state === "running" ? "" : "wait"} ${here(task.name)}" data-service=${task.name} title="${nameOf(task)}, ${task.state}"></i>`;
   const groups = new Map();
-  for (const task of isDense ? [] : tasks) {
-    const name = tasks.length <= NAMES ? nameOf(task) : task.name;
+  for (const task of room ? tasks : []) {
+    const name = tasks.length <= TASK_NAMES ? nameOf(task) : task.name;
     groups.set(name, [...(groups.get(name) ?? []), task]);
   }
-  if (isDense || groups.size > NAMES) return { number: tasks.length, tasks: html`<div class="tasks" aria-hidden="true">${tasks.map(square)}</div>` };
+  if (!room || groups.size > room) return { number: tasks.length, tasks: html`<div class="tasks" aria-hidden="true">${tasks.map(square)}</div>` };
   const line = ([name, own]) => html`<li key=${name} class=${here(own[0].name)}><a href=${href("services", own[0].name)} title=${name}>${name}</a>
     <span class="tasks" role="img" aria-label="${own.filter((task) => task.state === "running").length} running">${own.map(square)}</span></li>`;
   return { number: tasks.length, tasks: html`<ul class="named">${[...groups].map(line)}</ul>` };
 }
 
 const cards = new Map();
-function Card({ row, chosen, isDense }) {
+function Card({ row, chosen, room }) {
   const { turn, rows } = tasksOf("node", row.id);
   const known = cards.get(row.id);
-  const key = `${turn}/${chosen}/${isDense}`;
-  const found = known?.key === key ? known : { key, ...drawn([...rows.values()], chosen, isDense) };
+  const key = `${turn}/${chosen}/${room}`;
+  const found = known?.key === key ? known : { key, ...drawn([...rows.values()], chosen, room) };
   cards.set(row.id, found);
   const is = row.state !== "ready" ? "down" : row.availability !== "active" ? "closed" : "";
   return html`<li class="card ${is}">
@@ -132,5 +133,5 @@ export function Map_() {
       <span class="quiet" aria-hidden="true">${pointed || chosen || count(nodes.length, "node")}</span></div>
     <ul class="map ${isDense ? "dense" : ""}" onMouseOver=${(event) => point(of(event))} onMouseLeave=${() => point("")}
       onClick=${(event) => of(event) && go(href("services", of(event)))}>
-      ${nodes.map((row) => html`<${Card} key=${row.id} row=${row} chosen=${chosen} isDense=${isDense} />`)}</ul>`;
+      ${nodes.map((row) => html`<${Card} key=${row.id} row=${row} chosen=${chosen} room=${roomFor(nodes.length)} />`)}</ul>`;
 }

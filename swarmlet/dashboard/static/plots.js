@@ -14,7 +14,7 @@ const percent = (value) => `${value >= 10 ? Math.round(value) : Number(value.toF
 export function ceiling(value, isBytes) {
   const unit = isBytes ? 1024 ** Math.floor(Math.log2(value * 1.1) / 10) : 1;
   const power = 10 ** Math.floor(Math.log10((value * 1.1) / unit));
-  const found = [1, 2, 3, 4, 6, 8, 10].find((each) => each * power * unit >= value * 1.1) * power;
+  const found = [1, 1.5, 2, 3, 4, 6, 8, 10].find((each) => each * power * unit >= value * 1.1) * power;
   return (isBytes && found === 1000 ? 1024 : found) * unit;
 }
 
@@ -41,6 +41,9 @@ function grouped(deployments, placeOf) {
   return groups;
 }
 
+/** The services of a stack are deployed within seconds: they get one line. */
+const apart = (deployments) => deployments.filter((each, at) => !(deployments[at + 1]?.place - each.place < 0.005));
+
 const described = (each) => `${minute(each.at)} ${each.service} #${each.revision}${each.rollback ? " (rollback)" : ""}: ${image(each.image)}`;
 
 function Plot({ title, values, live, least, format, of, found, groups, label, pointed, point }) {
@@ -66,7 +69,7 @@ function Plot({ title, values, live, least, format, of, found, groups, label, po
       <svg viewBox="0 0 ${last} ${HEIGHT}" preserveAspectRatio="none">
         <path class="grid" d="M0,0H${last}M0,${HEIGHT / 2}H${last}" /><path class="fill" d=${area} /><path class="line" d=${line} /></svg>
       ${!known.length && html`<p>${found.missing || found.error ? "No measurements" : "The first measurement comes within a minute"}</p>`}
-      ${groups.flat().map((each) => html`<i class="deployed ${each.rollback ? "back" : ""}" style=${at(each.place)}></i>`)}
+      ${apart(groups.flat()).map((each) => html`<i class="deployed ${each.rollback ? "back" : ""}" style=${at(each.place)}></i>`)}
       ${groups.map((group) => html`<b class=${group.at(-1).rollback ? "back" : ""} title=${group.map(described).join("\n")}
         style=${{ ...at(group[0].place), translate: `${-100 * group[0].place}%` }}>${label(group)}</b>`)}
       ${pointed != null && value != null && html`<i class="pointer" style=${{ ...at(pointed / last), top: `${100 - (100 * value) / top}%` }}></i>`}
@@ -98,7 +101,7 @@ export function Plots({ kind, row }) {
       ? group.length > 1 ? `${group.length}×` : group[0].service
       : group.length > 1 ? `#${group[0].revision}–${group.at(-1).revision}` : `${group[0].rollback ? "↩ " : ""}#${group[0].revision}`;
   const shared = { found, groups: grouped(found.deployments, placeOf), label, pointed: answer?.until ? pointed : null, point };
-  const limit = (each, format) => each > 0 && row.running > 0 && `of ${format(each * row.running)} allowed`;
+  const limit = (each, format) => each > 0 && row.running > 0 && `limit ${format(each * row.running)}`;
   const gap = found.error ?? (answer?.missing > 0 && (isNode ? "The node does not answer, or runs an older version." : `The share of ${count(found.missing, "node")} is missing: no answer, or an older version.`));
   return html`<section aria-label="Last hour" aria-busy=${!answer}><div class="heading"><h2>Last hour</h2>
       ${shared.groups.length > 0 && html`<small class="legend">deployment</small>`}</div>

@@ -86,5 +86,10 @@ _EDITS = {
     "constraint": lambda d, s, p, r: _merge(p, "placement", constraints=[r.choice(_CONSTRAINTS)]),
     "one per node": lambda d, s, p, r: _merge(p, "placement", max_replicas_per_node=1),
     "memory": lambda d, s, p, r: p.update(resources={"reservations": {"memory": r.choice(_SIZES)}}),
+    "route": lambda d, s, p, r: _merge(s, "x-swarmlet", routes=[f"n{r.randrange(99)}.example.com:8000"]),
+    "canary": lambda d, s, p, r: _merge(s, "x-swarmlet", update_canary=1, update_canary_wait="10s"),
+    "pre_start": lambda d, s, p, r: s.update(pre_start=[{"image": f"done:{r.randrange(2)}", "command": "x"}]),
+    "follow": lambda d, s, p, r: _merge(s, "x-swarmlet", follow_image="5m"),
+    "no extras": lambda d, s, p, r: s.pop("x-swarmlet", None),
     "growing delay": lambda d, s, p, r: _merge(s, "x-swarmlet", restart_max_delay=f"{r.randrange(5, 8)}m"),
 }  # fmt: skip

@@ -22,6 +22,8 @@ import yaml
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.output import write
@@ -82,6 +84,7 @@ def _prerequisites(text: str) -> list[Any]:
     ]
     for node in found:
         node.description.engine.runtime = "docker"
+        node.description.feature_level = FEATURE_LEVEL
         node.description.volumes.is_complete = True
     document = yaml.safe_load(text)
     builders = {
@@ -99,6 +102,7 @@ def _compare(swarm: Swarm, stack: Stack, counts: Counter[str]) -> bool:
     """Previews and deploys. False if an update is stuck, because tasks find no node."""
     changes = swarm.preview(stack).changes
     before, tasks_before = _specs(swarm), _wanted(swarm)
+    known = {task.id for task in swarm.view.tasks}
     swarm.deploy(stack)
     after, tasks_after = _specs(swarm), _wanted(swarm)
 
@@ -118,7 +122,11 @@ def _compare(swarm: Swarm, stack: Stack, counts: Counter[str]) -> bool:
             planned.add(change.name)
             old, new = (tasks.get(change.name, set()) for tasks in (tasks_before, tasks_after))
             is_settled &= _compare_tasks(swarm, change, old, new, counts)
-    for name in tasks_before.keys() - planned:
+    steps = [task for task in swarm.view.tasks if task.one_off and task.id not in known]
+    assert {task.service_name for task in steps} == {
+        change.name for change in changes if change.tasks and change.tasks.pre_start_steps
+    }
+    for name in tasks_before.keys() - planned - {ROUTER_NAME}:
         assert tasks_before[name] == tasks_after[name], name
     again = swarm.preview(stack).changes
     assert [change.name for change in again if is_settled or change.action != "resume"] == []
@@ -131,7 +139,10 @@ def _specs(swarm: Swarm) -> dict[tuple[str, str], Any]:
     files = [each for table in (view.secrets, view.configs) for each in table if not each.replaced_by]
     networks = [network for network in view.networks if not network.spec.ingress]
     return {
-        (type(each).__name__.lower(), each.spec.name): each.spec
+        (
+            "router" if each.spec.name == ROUTER_NAME else type(each).__name__.lower(),
+            each.spec.name,
+        ): each.spec
         for each in (*view.services, *networks, *files)
     }
 

@@ -7,6 +7,7 @@ import random
 from functools import partial
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.convert import Stack
 from swarmlet.control.control import Control
 from swarmlet.control.frontend import send_request
@@ -25,6 +26,7 @@ class Swarm(Cluster):
     def __init__(self, *objects) -> None:
         super().__init__(*objects)
         self.checks.clear()
+        self.commit(_use_all_features)
         self.control = Control(
             self.store,
             now=lambda: self.now,
@@ -52,6 +54,11 @@ class Swarm(Cluster):
         state = asyncio.run(read_state(self.call, stack))
         unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
         return make_plan(stack, state, remove=unwanted if prune else ()), state
+
+
+def _use_all_features(transaction) -> None:
+    with transaction.edit(transaction.view.cluster()) as cluster:
+        cluster.feature_level = FEATURE_LEVEL
 
 
 class _AllUp:

@@ -104,3 +104,15 @@ def test_new_data_updates_every_user_and_a_secret_is_never_shown() -> None:
     for text in (json.dumps([as_json(each), as_text(each)]) for each in (first, preview)):
         assert not any(word in text for word in ("hunter2", "swordfish", "aHVudGVy", "c3dvcmRm"))
     assert "    Data: changed (not shown)" in as_text(preview)
+
+
+def test_gates_and_the_router_are_part_of_the_plan() -> None:
+    more = "pre_start: [{image: 'done:1'}], x-swarmlet: {update_canary: 1, routes: ['shop.example.com:80']}"
+    with Swarm(a_node()) as swarm:
+        swarm.deploy(web("replicas: 2"))
+
+        text = as_text(swarm.preview(web("replicas: 2", more, image="web:2")))
+
+    assert "    Tasks: 2 replaced; pre_start runs first; the update is held after 1" in text
+    assert "+ create router swarmlet-router" in text
+    assert not any("com.docker.stack.image" in line for line in text)
