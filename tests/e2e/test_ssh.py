@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import http.client
 import os
 import pty
 import re
@@ -11,7 +12,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -161,12 +161,15 @@ def test_the_dashboard_gets_a_tunnel_that_ends_with_the_command(user):
         port = int(re.fullmatch(r"http://127\.0\.0\.1:(\d+)/login#.+", link)[1])
         # The daemon is on this machine too, and has its own port.
         assert f":{port}/" not in user.lab.swarmlet("dashboard")
-        with urllib.request.urlopen(link) as page:
-            assert b"<html" in page.read()
+        browser = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+        browser.request("GET", "/login")
+        assert b"<html" in browser.getresponse().read()
 
         dashboard.send_signal(signal.SIGINT)
         assert dashboard.wait() == 130
 
+    with browser.sock as kept:
+        assert kept.recv(1) == b""
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
 

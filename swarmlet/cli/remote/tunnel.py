@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import socket
 import tempfile
 from typing import NoReturn
@@ -34,8 +36,14 @@ class Tunnel:
     def serve(self) -> NoReturn:
         """Until the user interrupts it. Raises CliError when the host cannot be reached."""
         sessions: list[int] = []
-        while True:
-            with self._listener.accept()[0] as connection:
-                sessions = [pid for pid in sessions if os.waitpid(pid, os.WNOHANG)[0] == 0]
-                session.share(self._destination)
-                sessions.append(self._destination.spawn("-W", self._target, stdio=connection.fileno()))
+        try:
+            while True:
+                with self._listener.accept()[0] as connection:
+                    sessions = [pid for pid in sessions if os.waitpid(pid, os.WNOHANG)[0] == 0]
+                    session.share(self._destination)
+                    sessions.append(self._destination.spawn("-W", self._target, stdio=connection.fileno()))
+        finally:
+            # Ctrl-C does not reach them, and an open page would keep its own.
+            for pid in sessions:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
