@@ -75,6 +75,7 @@ def test_a_current_context_that_is_gone_is_an_error_that_can_be_mended():
         ("-H /socket --context default info", "conflicting options"),
         ("-H ssh://ann:secret@one info", '"ann:***@one": a password cannot be a part'),
         ("-H ssh://one,ssh://two system uninstall", "acts on a single node"),
+        ("-H ssh://one,ssh://two network create --config-only lan", "acts on a single node"),
         ("swarm init --context prod", "give USER@HOST"),
         ("swarm init --force-new-cluster one", "-H ssh://one swarm init"),
         ("node add one/path", "without a path"),

@@ -116,7 +116,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     from swarmlet.api.networks import unused_options
 
     if given["config_only"]:
-        click.echo(create_config_network(options.connect(), spec).network_id)
+        click.echo(create_config_network(options.of_one_node().connect(), spec).network_id)
         return
     response = options.connect().create(spec)
     click.echo(response.network_id)
