@@ -47,7 +47,7 @@ if [ ! -d "$root" ]; then
     echo 'APT::Install-Recommends "false";' >"$root.new/etc/apt/apt.conf.d/no-recommends"
     # This machine's apt, which knows the way to the mirror, on that root's files.
     apt="apt-get -o Dir=$root.new -o Dir::State::status=$root.new/var/lib/dpkg/status --no-install-recommends"
-    { $apt update && $apt install -y --download-only docker.io python3-venv; } >>"$root.log" 2>&1 ||
+    { $apt update && $apt install -y --download-only docker.io nftables python3-venv; } >>"$root.log" 2>&1 ||
       fail "apt-get failed: $(tail -n 3 "$root.log")"
   fi
   if [ "$release" = sid ]; then

@@ -96,7 +96,7 @@ def test_five_commands_make_a_site(client, pebble):
     settings = f"{SHARED_KERNEL} --dispatcher-heartbeat 5s {shlex.join(pebble.flags)}"
 
     assert "installing the Docker Engine" in client.swarmlet(f"swarm init {settings} {first}")
-    client.swarmlet(f"node add --role manager {SHARED_KERNEL} {' '.join(others)}")
+    assert "FINDING" not in client.swarmlet(f"node add --role manager {SHARED_KERNEL} {' '.join(others)}")
     for name in NODES:
         # In place of a registry.
         client.sh(name, f"docker import - {IMAGE}", root_file_system())

@@ -123,6 +123,11 @@ class Host:
             self.say("installing the Docker Engine")
             with self.step("install the Docker Engine"):
                 self._run("packages", "docker.io")
+        # Overlay networks need it, and an engine brings only iptables.
+        if not self._facts.get("nftables") and self._facts.get("apt"):
+            self.say("installing nftables")
+            with self.step("install nftables"):
+                self._run("packages", "nftables")
         with self.step("start the Docker Engine"):
             if "changed" in self._run("start_engine"):
                 self.say("started the Docker Engine")

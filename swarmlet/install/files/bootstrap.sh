@@ -49,6 +49,7 @@ check() {
   report python "$(python pass)"
   report venv "$(python 'import ensurepip, venv')"
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
+  if has nft || ! needs_engine; then report nftables yes; fi
   if has apt-get; then report apt yes; fi
   if [ -e /etc/systemd/system/swarmlet.service ] || [ -e /etc/init.d/swarmlet ]; then
     [ -e /etc/sysctl.d/60-swarmlet.conf ] || report without_kernel_settings yes
