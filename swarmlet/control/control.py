@@ -31,12 +31,12 @@ from swarmlet.control.resources.previews import Previews
 from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.route_certificates import RouteCertificates
 from swarmlet.control.resources.routes import Routes
+from swarmlet.control.resources.runs import Runs
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
-from swarmlet.control.runs import Runs
 from swarmlet.control.usage_history import usage_history
 from swarmlet.control.watch import Watches
 
