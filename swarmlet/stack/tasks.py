@@ -16,7 +16,7 @@ from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision, has_gates, revision_digest
 from swarmlet.api.routes.router import availability_for
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_running, is_terminal
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 
 Slot = tuple[int, str]
 """The number of a replica, or the node of a global service's task."""
@@ -113,12 +113,14 @@ def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.
         return is_up, is_current, task.spec_version.index, task.created_at.ToNanoseconds()
 
     best = {slot_of(task): task for task in sorted(tasks, key=merit)}
-    return {
-        slot: task
-        for slot, task in sorted(best.items())
-        if is_desired_up(task)
-        or (task.desired_state == pb.TASK_STATE_SHUTDOWN and is_terminal(task.status.state))
-    }
+    return {slot: task for slot, task in sorted(best.items()) if is_desired_up(task) or _is_given_up(task)}
+
+
+def _is_given_up(task: pb.Task) -> bool:
+    """Whether it has ended by itself and got no successor; one that the swarm has stopped leaves its slot."""
+    own_ends = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+    has_ended = task.status.state in own_ends and not task.status.interrupted
+    return has_ended and task.desired_state == pb.TASK_STATE_SHUTDOWN
 
 
 def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:

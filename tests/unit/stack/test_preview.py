@@ -116,3 +116,11 @@ def test_gates_and_the_router_are_part_of_the_plan() -> None:
     assert "    Tasks: 2 replaced; pre_start runs first; the update is held after 1" in text
     assert "+ create router swarmlet-router" in text
     assert not any("com.docker.stack.image" in line for line in text)
+
+
+def test_a_global_service_gets_new_tasks_on_nodes_that_it_had_left() -> None:
+    with Swarm(a_node()) as swarm:
+        swarm.deploy(web("mode: global"))
+        swarm.deploy(web("mode: global, placement: {constraints: [node.labels.a==b]}"))
+
+        assert "    Tasks: 1 created" in as_text(swarm.preview(web("mode: global")))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster
 
 
@@ -47,6 +48,8 @@ OWN = "networks: {n: }\n"
     ],
 )
 def test_a_stack_is_refused_whole(cluster: Cluster, text: str, message: str) -> None:
+    # No manager knows volume claims.
+    cluster.view.clusters.put(a_cluster(id=next(iter(cluster.view.clusters)).id))
     cluster.run("service", "create", "--detach", "--name", "other", "--publish", "8080:80", "a")
 
     output = deploy(cluster, GOOD + text + OWN.replace("}", ", o: {external: true}}"), fails=True)
