@@ -40,6 +40,7 @@ SHARE: Final = Path("/usr/local/share")
 _MODULES: Final = Path("/etc/modules-load.d/swarmlet.conf")
 _SYSCTL: Final = Path("/etc/sysctl.d/60-swarmlet.conf")
 _OF_EARLIER_RELEASES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
+_ENGINE_PLUGINS: Final = (Path("/run/docker/plugins"), Path("/etc/docker/plugins"))
 _FORWARDING: Final = "# Except for an engine with the firewall backend nftables, which does not.\n"
 _FORWARDING_SETTING: Final = "net.ipv4.ip_forward = 1\n"
 
@@ -266,6 +267,9 @@ def _remove_sockets(sockets: list[Path]) -> None:
     if local.parent.name == "swarmlet":
         with contextlib.suppress(OSError):
             local.parent.rmdir()
+    # The engine would wait for a plugin whose socket is left.
+    for directory in _ENGINE_PLUGINS:
+        _remove(*directory.glob("swarmlet.*"), *directory.glob("swarmlet-ipam.*"))
 
 
 def _text(path: Path) -> str:

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 PROGRAM = "/opt/swarmlet/bin/swarmlet"
 # The machine shares its kernel with this one.
 INSTALL = f"{PROGRAM} system install --no-kernel-settings"
-TRACES = "find /etc /usr/local /run -xdev -name '*swarmlet*' | grep -v '^/run/systemd\\|^/run/docker/' | sort"
+TRACES = (
+    "find /etc /usr/local /run -xdev -name '*swarmlet*' | grep -v '^/run/systemd\\|^/run/docker/[^p]' | sort"
+)
 INODE = "stat -c %i /run/swarmlet/docker.sock"
 IDLE = "web:1 sh -c 'trap exit TERM; sleep 3600 & wait'"
 

@@ -167,6 +167,7 @@ async def test_authority_that_is_down_gets_one_order_when_it_is_back(leader, peb
             f"cannot reach {NOBODY}:{PORT}: Connection refused",
         ),
     ],
+    ids=["root", "address"],
 )
 async def test_wrong_setting_is_named(leader, field, value, message):
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, field, value))
