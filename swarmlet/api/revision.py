@@ -42,7 +42,7 @@ class Revision:
         return not serves(task.endpoint.spec, self._service.spec.endpoint_spec)
 
     def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
-        """(they differ, and in the placement alone); credentials for pulling are not a difference."""
+        """(they differ, and in the placement alone); credentials and the swarm's defaults do not count."""
         key = spec.SerializeToString(deterministic=True)
         verdict = self._verdicts.get(key)
         if verdict is None:
@@ -51,6 +51,11 @@ class Revision:
             desired.CopyFrom(template)
             for copy in (mine, desired):
                 copy.container_spec.ClearField("pull_auth")
+                if spec.has_default_log_driver and not (
+                    template.log_driver.name or template.log_driver.options
+                ):
+                    copy.ClearField("log_driver")
+                    copy.ClearField("has_default_log_driver")
             differs = mine != desired
             for copy in (mine, desired):
                 copy.ClearField("placement")

@@ -1460,8 +1460,11 @@ class TaskSpec(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     FORCE_UPDATE_FIELD_NUMBER: _builtins.int
     RUNTIME_FIELD_NUMBER: _builtins.int
+    HAS_DEFAULT_LOG_DRIVER_FIELD_NUMBER: _builtins.int
     force_update: _builtins.int
     runtime: _builtins.str
+    has_default_log_driver: _builtins.bool
+    """In a task: its log driver is the swarm's default, not its service's."""
     @_builtins.property
     def container_spec(self) -> Global___ContainerSpec: ...
     @_builtins.property
@@ -1485,10 +1488,11 @@ class TaskSpec(_message.Message):
         networks: _abc.Iterable[Global___NetworkAttachmentConfig] | None = ...,
         force_update: _builtins.int = ...,
         runtime: _builtins.str = ...,
+        has_default_log_driver: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container_spec", b"container_spec", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart_policy", b"restart_policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_spec", b"container_spec", "force_update", b"force_update", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart_policy", b"restart_policy", "runtime", b"runtime"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_spec", b"container_spec", "force_update", b"force_update", "has_default_log_driver", b"has_default_log_driver", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart_policy", b"restart_policy", "runtime", b"runtime"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

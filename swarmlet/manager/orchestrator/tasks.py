@@ -185,6 +185,7 @@ def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task
     default = cluster.spec.task_defaults.log_driver if cluster is not None else pb.Driver()
     if default.name and not (task.spec.log_driver.name or task.spec.log_driver.options):
         task.spec.log_driver.CopyFrom(default)
+        task.spec.has_default_log_driver = True
     return task
 
 

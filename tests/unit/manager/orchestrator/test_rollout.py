@@ -625,3 +625,21 @@ def test_a_rollback_to_privileges_that_are_not_allowed_any_more_is_a_pause() -> 
 
         assert "cannot be rolled back: this cluster does not allow" in cluster.service().update_status.message
         assert not cluster.service().spec.task_template.container_spec.privileges.privileged
+
+
+def test_the_swarms_default_log_driver_makes_no_task_outdated() -> None:
+    def set_default(transaction):
+        with transaction.edit(transaction.view.cluster()) as swarm:
+            swarm.spec.task_defaults.log_driver.name = "journald"
+
+    with settled(a_web()) as cluster:
+        cluster.commit(set_default)
+        cluster.update_service(image="image:2")
+        cluster.run(60, until=is_completed(cluster))
+        updated = {task.id for task in cluster.running()}
+
+        cluster.update_service(replicas=7)
+        cluster.run(60)
+
+        assert {task.spec.log_driver.name for task in cluster.running()} == {"journald"}
+        assert updated < {task.id for task in cluster.running()}
