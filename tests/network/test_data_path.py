@@ -87,8 +87,10 @@ class Tunnelled(Site):
 
     def downloads(self, node, name):
         """Whether a file of many full-size packets arrives whole."""
-        request = rf"busybox printf 'GET /bin/busybox HTTP/1.0\r\n\r\n' | nc -w 5 {name} 80 | busybox wc -c"
-        got, whole = self.inside(node, f"{request}; busybox wc -c </bin/busybox").split()[-2:]
+        request = rf"busybox printf 'GET /bin/busybox HTTP/1.0\r\n\r\n' | nc -w 5 {name} 80"
+        got, whole = self.inside(
+            node, f"{request} 2>&- | busybox wc -c; busybox wc -c </bin/busybox"
+        ).split()[-2:]
         return int(got) > int(whole)
 
     def data_path(self, node):
