@@ -120,6 +120,13 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     _check_pools(view, network)
 
 
+def lan_warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
+    """Repeats those of the service's networks: Docker's clients do not show a network's warnings."""
+    targets = (each.target for each in spec.task_template.networks)
+    for network in filter(None, (view.networks.get(t) or view.networks.by_name(t) for t in targets)):
+        yield from _address_warnings(view, network)
+
+
 def _has_lan_addresses(network: pb.Network) -> bool:
     return networks.is_node_local(network) and networks.has_cluster_addresses(network)
 
@@ -142,7 +149,7 @@ def _address_warnings(view: Tables, network: pb.Network) -> Iterator[str]:
     same = f"tasks on different nodes may get the same address on network {spec.name}"
     if not any("." in config.subnet for config in spec.ipam_options.configs):
         yield f"{same}: create it with an IPv4 --subnet, or with --config-from"
-    elif _has_older_engines(view):
+    elif not network.node_feature_level and _has_older_engines(view):
         yield f'{same} until all nodes are upgraded; "swarmlet node ls" shows their versions'
 
 

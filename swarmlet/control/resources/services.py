@@ -18,7 +18,7 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
 from swarmlet.control.references import find_named
-from swarmlet.control.resources.networks import resolve_networks
+from swarmlet.control.resources.networks import lan_warnings, resolve_networks
 from swarmlet.control.resources.revisions import spec_of_revision
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.control.validation.ports import check_ports
@@ -154,6 +154,7 @@ class Services(ControlBase):
         template = spec.task_template
         return [
             *unpinned_warnings(self.store.view, spec, before),
+            *lan_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]

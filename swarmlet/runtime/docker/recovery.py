@@ -32,6 +32,7 @@ from swarmlet.util.task_set import TaskSet
 
 POLL_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 10.0
+CONCURRENT_STARTS_MAX: Final = 4
 START_ATTEMPTS_MAX: Final = 3
 """For one standalone container, until the engine or its network is replaced: the cause may not be ours."""
 
@@ -99,18 +100,28 @@ class NetworkRecovery:
         if not engine_ids:
             return True
         filters = {"network": list(engine_ids), "status": ["created", "exited"]}
-        is_done = True
-        for entry in await self._engine.call(APIClient.containers, all=True, filters=filters):
-            is_guest = OWNER_LABEL not in (entry.get("Labels") or {})
-            if not is_guest or self._attempts[entry["Id"]] >= START_ATTEMPTS_MAX:
-                continue
+        stopped = [
+            entry
+            for entry in await self._engine.call(APIClient.containers, all=True, filters=filters)
+            if OWNER_LABEL not in (entry.get("Labels") or {})
+            and self._attempts[entry["Id"]] < START_ATTEMPTS_MAX
+        ]
+        starting = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
+
+        async def restore(entry: Json) -> bool:
             try:
-                await self._restore_guest(entry["Id"], engine_ids)
-            except EngineRefused as error:
+                async with starting:
+                    await self._restore_guest(entry["Id"], engine_ids)
+            except SwarmletError as error:
                 _log.warning("cannot restore a container", container=entry["Names"], error=str(error))
-                self._attempts[entry["Id"]] += 1
-                is_done = False
-        return is_done
+                self._attempts[entry["Id"]] += isinstance(error, EngineRefused)
+                return False
+            return True
+
+        # Those with a fixed address first, before another container gets it.
+        fixed = await asyncio.gather(*(restore(each) for each in stopped if _has_fixed_address(each)))
+        others = await asyncio.gather(*(restore(each) for each in stopped if not _has_fixed_address(each)))
+        return all(fixed) and all(others)
 
     async def _restore_guest(self, container: str, engine_ids: Mapping[str, str]) -> None:
         inspected = await self._engine.inspect(container)
@@ -170,6 +181,10 @@ class NetworkRecovery:
 
 def _endpoints(inspected: Json) -> Mapping[str, Json]:
     return (inspected.get("NetworkSettings") or {}).get("Networks") or {}
+
+
+def _has_fixed_address(entry: Json) -> bool:
+    return any(any((each.get("IPAMConfig") or {}).values()) for each in _endpoints(entry).values())
 
 
 def _is_of_task(settings: Json, task_id: str) -> bool:

@@ -402,4 +402,9 @@ async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subn
     response = await desk.control.create_network(pb.CreateNetworkRequest(spec=spec))
 
     assert [warning in each for each in response.warnings] == [True] * bool(warning)
+    service = a_spec()
+    service.task_template.networks.add(target="lan")
+    assert (
+        await desk.control.create_service(pb.CreateServiceRequest(spec=service))
+    ).warnings == response.warnings
     assert desk.store.view.networks.get(response.network_id).node_feature_level == needed_level

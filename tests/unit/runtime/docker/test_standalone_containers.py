@@ -230,3 +230,19 @@ async def test_options_that_a_service_gives_a_networks_driver_reach_its_containe
     [endpoint] = await node.made.endpoints(task)
 
     assert endpoint.settings["DriverOpts"]["com.docker.network.endpoint.ifname"] == "lan0"
+
+
+async def test_a_network_from_before_the_ipam_driver_is_replaced_once_nothing_runs_on_it(node: Node) -> None:
+    node.offer(an_attachable())
+    await node.until(lambda: "front" in node.engine.made)
+    before = node.engine.made["front"]
+    before["Containers"]["c1"] = {"EndpointID": "e1"}
+
+    node.made.has_ipam = True
+    assert await node.made.keep(an_attachable())
+    assert node.engine.made["front"] is before
+    before["Containers"].clear()
+
+    await node.until(lambda: node.engine.made.get("front", before) is not before)
+    assert node.engine.made["front"]["IPAM"]["Driver"] == networks.ENGINE_IPAM_DRIVER
+    assert node.engine.range_of("front") == ""
