@@ -240,8 +240,11 @@ def test_the_daemons_flag_changes_the_data_path_under_running_tasks(site):
     site.restart_daemon(WORKER, "--data-path-addr", "wg0")
     site.until(lambda: site.data_path(WORKER)["Addr"] == "", "no address before the interface appears")
     site.open_tunnel(WORKER)
-    site.script(WORKER, "ip link set wg0 mtu 1380")
+    # As Tailscale has it, which leaves containers too little for IPv6.
+    for node in NODES:
+        site.script(node, "ip link set wg0 mtu 1280")
 
-    site.until(lambda: site.mtus(WORKER) == [1330, 1330, 1500], "the task's MTU follows")
+    site.until(lambda: site.mtus(WORKER) == [1230, 1230, 1500], "the task's MTU follows")
     site.until(lambda: all(site.downloads(WORKER, "web") for _ in NODES), "all tasks answer")
+    site.until(lambda: not site.problems(), "no problem is left")
     assert site.container("web", WORKER) == task
