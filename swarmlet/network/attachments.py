@@ -98,6 +98,11 @@ class Attachments:
         """Whether the engine asks the daemon for addresses on that network, and keeps no count itself."""
         return any(self._networks.get(each) == network_id for each in self._with_ipam)
 
+    @property
+    def needs_ipam(self) -> bool:
+        """Whether the engine has any such network."""
+        return bool(self._with_ipam)
+
     def get(self, endpoint: str) -> Endpoint | None:
         return self._joined.get(endpoint)
 

@@ -283,7 +283,7 @@ class KernelDataplane:
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""
         await self._reconciler.clear()
-        if self._plugin_specs is not None and self.has_ipam:
+        if self._plugin_specs is not None and self.has_ipam and not self._attachments.needs_ipam:
             await asyncio.to_thread(remove_spec, self._plugin_specs)
 
     async def rest(self) -> None:

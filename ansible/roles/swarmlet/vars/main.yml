@@ -38,6 +38,7 @@ swarmlet_files:
   - "{{ swarmlet_directory }}"
   - /var/lib/swarmlet
   - /etc/default/swarmlet
+  - /etc/docker/plugins/swarmlet-ipam.json
   - /etc/firewalld/policies/swarmlet.xml
   - /etc/init.d/swarmlet
   - /etc/modules-load.d/swarmlet.conf
