@@ -126,6 +126,11 @@ def test_http_redirects_to_https(site):
     status, head = site.curl(f"http://{SHOP}/cart?item=1", "-i")
 
     assert status == 301
+    assert [site.curl(f"http://{name}/")[0] for name in ("SHOP.test:80", "shopxtest", "a.shop.test")] == [
+        301,
+        404,
+        404,
+    ]
     assert f"Location: https://{SHOP}/cart?item=1\n" in head
 
 
@@ -182,6 +187,22 @@ def test_tasks_with_routes_cannot_reach_each_other(site):
     site.swarmlet("service", "scale", "--detach", "api=0")
     site.until_served(f"https://{SHOP}/api", 503)
     site.swarmlet("service", "rm", "api")
+
+
+@pytest.mark.slow
+def test_without_its_daemon_the_router_serves_and_passes_over_a_dead_task(site):
+    before = site.routers()
+    site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "100s")
+
+    asyncio.run(site.lab.stop_daemon("worker1"))
+    site.on("worker1", "sh", "-c", "docker kill $(docker ps -q --filter name=shop)")
+    assert [site.service_at(f"https://{SHOP}/", node) for node in NODES * 2] == ["shop"] * 4
+    site.commands.lab("start", "worker1")
+    site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "10s")
+
+    site.update("shop", "--route-add", "after.test:8000")
+    assert site.service_at("https://after.test/") == "shop"
+    assert site.routers() == before, site.swarmlet("service", "ps", "--no-trunc", ROUTER_NAME)
 
 
 async def test_no_request_is_lost_in_an_update_a_scaling_and_a_drain(site):
@@ -269,19 +290,6 @@ def test_an_image_that_cannot_be_had_leaves_the_routers_running(site):
     assert site.routers() == before
     site.swarmlet("swarm", "update", "--router-image", traefik.IMAGE)
     site.until(lambda: site.commands.replicas(ROUTER_NAME) == "2/2", "all is as before")
-
-
-@pytest.mark.slow
-def test_the_router_serves_without_its_daemon_and_follows_the_next_one(site):
-    before = site.routers()
-
-    asyncio.run(site.lab.stop_daemon("worker1"))
-    assert site.service_at(f"https://{SHOP}/") == "shop"
-    site.commands.lab("start", "worker1")
-
-    site.update("shop", "--detach", "--route-add", "after.test:8000")
-    site.until_served("https://after.test/", "shop")
-    assert site.routers() == before
 
 
 @pytest.mark.slow

@@ -63,12 +63,13 @@ def traefik_config(
                 f"{address}:{port}" for task, address in tasks if (port := target_in_endpoint(route, task))
             )
             hosts.add(route.host)
-    for host in hosts:
-        routers[f"redirect:{host}"] = _on_http(f"Host(`{host}`)", 1, "to-https", "noop@internal")
-        if thumbprint:
-            rule = f"Host(`{host}`) && PathPrefix(`{CHALLENGE_PATH}`)"
-            routers[f"challenge:{host}"] = _on_http(rule, 2, "thumbprint", "acme:challenge")
-    if thumbprint:
+    # One rule for all names: Traefik builds every rule again at every change.
+    is_routed = "HostRegexp(`^({})$`)".format("|".join(sorted(hosts)).replace(".", "[.]"))
+    if hosts:
+        routers["http:redirect"] = _on_http(is_routed, 1, "to-https", "noop@internal")
+    if hosts and thumbprint:
+        rule = f"{is_routed} && PathPrefix(`{CHALLENGE_PATH}`)"
+        routers["http:challenge"] = _on_http(rule, 2, "thumbprint", "acme:challenge")
         middlewares["thumbprint"] = {"headers": {"customRequestHeaders": {THUMBPRINT_HEADER: thumbprint}}}
         services["acme:challenge"] = _balancer([f"127.0.0.1:{CHALLENGE_PORT}"])
     http = {"routers": routers, "middlewares": middlewares, "serversTransports": {"tasks": _TRANSPORT}}

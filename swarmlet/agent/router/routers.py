@@ -33,7 +33,7 @@ REQUESTS_SECONDS = 5.0
 """How long the stop of a task waits for the requests that the router has sent to it."""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.01, 0.2
 """Traefik announces neither that it has read a file nor that a request has ended."""
-WRITE_AGAIN_SECONDS = 5.0
+WRITE_AGAIN_SECONDS = 10.0
 """After a failure, or while the router does not apply the file."""
 FILE_NAME = "routes.yml"
 

@@ -19,7 +19,8 @@ from swarmlet.store.tables import Tables
 
 ROUTES_PER_SERVICE_MAX = 100
 """Every task has a copy of them."""
-ROUTES_MAX = 2_000
+ROUTES_MAX = 1_000
+"""Traefik takes a second or so for each change of that many, and tasks wait for it before they stop."""
 
 
 def canonicalize_routes(spec: pb.ServiceSpec) -> None:

@@ -1,11 +1,9 @@
 """Routes by flags and in stacks, against the real Control."""
 
-import asyncio
-
 import pytest
 
-from swarmlet.api.features import ROUTES_LEVEL
 from swarmlet.api.routes.spec import route_text
+from swarmlet.compose.export import describe
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
 
@@ -21,15 +19,6 @@ def objects():
     network = a_network("host")
     network.spec.driver_configuration.name = "host"
     return [network]
-
-
-@pytest.fixture(autouse=True)
-def feature_level(cluster: Cluster):
-    def change(tx):
-        with tx.edit(tx.view.cluster()) as changed:
-            changed.feature_level = ROUTES_LEVEL
-
-    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(change), cluster.loop).result()
 
 
 def create(cluster: Cluster, name, *flags):
@@ -133,6 +122,12 @@ def test_a_port_in_host_mode_may_be_beside_a_router_with_constraints(cluster):
     create(cluster, "web", "--route", "a.test:80")
 
     assert create(cluster, "proxy", "--publish", "published=80,target=80,mode=host").exit_code == 0
+
+
+def test_a_running_stack_is_written_with_its_routes(cluster):
+    deploy(cluster, old="'a.test/api:80'", new="")
+
+    assert "a.test/api:80" in describe("shop", list(cluster.view.services), list(cluster.view.networks), [])
 
 
 def test_routes_are_listed_and_it_is_said_if_no_node_can_serve_them(cluster):
