@@ -50,6 +50,12 @@ async def replace_leader(stage):
     stage.world.start(leader)
 
 
+async def request_update(stage, service_id, **fields):
+    version = stage.service(service_id).version.index
+    request = pb.UpdateServiceRequest(service_id=service_id, version=version, **fields)
+    await stage.write("update_service", request)
+
+
 def message(stage, service_id):
     return follow_status(stage.world.invariants.truth.view, stage.service(service_id)).message
 
@@ -94,10 +100,7 @@ async def test_a_users_rollback_stays_but_a_tag_may_return_to_an_earlier_image(
         await until_running(stage, service_id, digest(number))
         await stage.until_updated(service_id)
 
-    version = stage.service(service_id).version.index
-    await stage.write(
-        "update_service", pb.UpdateServiceRequest(service_id=service_id, version=version, rollback="previous")
-    )
+    await request_update(stage, service_id, rollback="previous")
     await asyncio.sleep(40.0)
 
     assert digest_of(stage.service(service_id).spec) == digest(1)
@@ -111,6 +114,31 @@ async def test_the_next_image_mends_an_update_that_a_broken_one_has_paused(stage
 
     stage.world.registry.digests[TAG] = digest(3)
 
+    await until_running(stage, service_id, digest(3))
+
+
+@story()
+async def test_a_pushed_image_is_held_at_its_canary_and_the_next_one_waits_for_that(stage: Scenario) -> None:
+    service_id = await following(stage, replicas=3, canary=1, pre_start_seconds=1.0)
+    await until_running(stage, service_id, digest(1))
+
+    def is_held_at(pushed):
+        service = stage.service(service_id)
+        return service.update_status.state == pb.UPDATE_STATE_HELD and digest_of(service.spec) == pushed
+
+    stage.world.registry.digests[TAG] = digest(2)
+    await stage.until(lambda: is_held_at(digest(2)))
+    stage.world.registry.digests[TAG] = digest(3)
+    await replace_leader(stage)
+    await asyncio.sleep(40.0)
+    assert is_held_at(digest(2))
+
+    await request_update(stage, service_id, rollback="previous")
+    await stage.until(lambda: is_held_at(digest(3)))
+
+    images = Counter(task.spec.container_spec.image for task in stage.running(service_id))
+    assert images == {f"{TAG}@{digest(1)}": 2, f"{TAG}@{digest(3)}": 1}
+    await request_update(stage, service_id, promote=True)
     await until_running(stage, service_id, digest(3))
 
 

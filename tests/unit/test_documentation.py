@@ -30,6 +30,13 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
 def test_architecture_names_files_that_there_are() -> None:
     text = (ROOT / "docs" / "architecture.md").read_text()
     named = set(re.findall(r"`([a-z_]+/[\w./]+)`", text))
+    for line in text.splitlines():
+        # A name without a directory is beside the file before it.
+        directory = None
+        for path in map(Path, re.findall(r"`([\w/]+\.py)`", line)):
+            directory = path.parent if len(path.parts) > 1 else directory
+            if directory is not None:
+                named.add(str(directory / path.name))
 
     assert len(named) > 50
     assert [name for name in named if not any((at / name).exists() for at in (ROOT, ROOT / "swarmlet"))] == []

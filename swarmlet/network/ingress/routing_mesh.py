@@ -9,7 +9,7 @@ survive a change to IPVS, because conntrack has them; a change to nftables reset
 
 Called with everything that is published, at every change and every few seconds; compares it with what the
 kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
-back that `returnpaths` makes in their own namespace. The ingress network itself is an overlay, and ports
+back that `policy_routing` makes in their own namespace. The ingress network itself is an overlay, and ports
 published in host mode are the engine's. Clients that come over IPv6 are served by `ipv6_ports`.
 """
 
