@@ -16,7 +16,7 @@ import tomllib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
 from swarmlet import version
@@ -24,6 +24,7 @@ from swarmlet.api.errors import FailedPrecondition
 
 _PACKAGE = Path(__file__).parents[1]
 _OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
+_PURE: Final = "py3-none-any"
 
 
 class Wheel(NamedTuple):
@@ -44,25 +45,15 @@ def dependencies() -> list[str]:
 
 def own_wheel() -> Wheel:
     """The same code gives the same bytes."""
-    files = {
-        path.relative_to(_PACKAGE.parent).as_posix(): path.read_bytes()
-        for path in sorted(_PACKAGE.rglob("*"))
-        if path.is_file() and "__pycache__" not in path.parts
+    described = [
+        *("Metadata-Version: 2.1", "Name: swarmlet", f"Version: {version.current()}"),
+        *(f"Requires-Dist: {need}" for need in dependencies()),
+    ]
+    info = {
+        "METADATA": "".join(f"{line}\n" for line in described),
+        "entry_points.txt": "[console_scripts]\nswarmlet = swarmlet.__main__:main\n",
     }
-    stem = f"swarmlet-{version.current()}"
-    described = {
-        "METADATA": [
-            *("Metadata-Version: 2.1", "Name: swarmlet", f"Version: {version.current()}"),
-            *(f"Requires-Dist: {need}" for need in dependencies()),
-        ],
-        "WHEEL": ["Wheel-Version: 1.0", "Generator: swarmlet", "Root-Is-Purelib: true", "Tag: py3-none-any"],
-        "entry_points.txt": ["[console_scripts]", "swarmlet = swarmlet.__main__:main"],
-    }
-    for name, lines in described.items():
-        files[f"{stem}.dist-info/{name}"] = "".join(f"{line}\n" for line in lines).encode()
-    record = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
-    files[f"{stem}.dist-info/RECORD"] = "".join([*record, f"{stem}.dist-info/RECORD,,\n"]).encode()
-    return Wheel(f"{stem}-py3-none-any.whl", _zipped(files.items()))
+    return _pure_wheel(f"swarmlet-{version.current()}", _files_of(_PACKAGE), info)
 
 
 def required() -> list[metadata.Distribution]:
@@ -71,7 +62,9 @@ def required() -> list[metadata.Distribution]:
 
 
 def tags_of(installed: metadata.Distribution) -> list[str]:
-    """The systems that it runs on; none if it did not come from a wheel."""
+    """The systems that it runs on; none if that is not known."""
+    if _without_wheel(installed):
+        return [_PURE]
     is_whole = any(file.name == "RECORD" for file in installed.files or ())
     return re.findall(r"(?m)^Tag: (\S+)", installed.read_text("WHEEL") or "") if is_whole else []
 
@@ -85,6 +78,9 @@ def fitting_tag(installed: metadata.Distribution, host_tags: Collection[str]) ->
 
 def repack(installed: metadata.Distribution, tag: str) -> Wheel:
     """Raises OSError."""
+    if sources := _without_wheel(installed):
+        stem = f"{installed.name.replace('-', '_')}-{installed.version}"
+        return _pure_wheel(stem, sources, {"METADATA": installed.read_text("PKG-INFO") or ""})
     files = [file for file in installed.files or () if ".." not in file.parts and file.suffix != ".pyc"]
     stem = next(file.parent.name for file in files if file.name == "WHEEL").removesuffix(".dist-info")
     kept = ((file.as_posix(), file.read_binary()) for file in files if file.name not in _OF_THIS_INSTALLATION)
@@ -121,6 +117,36 @@ def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.
             continue
         yield installed
         yield from _required(installed.requires or (), seen)
+
+
+def _without_wheel(installed: metadata.Distribution) -> dict[str, bytes]:
+    """The files of plain Python that `setup.py` has installed, as Debian 12's pip does for PySyncObj."""
+    if installed.read_text("WHEEL") or installed.requires:
+        return {}
+    packages = (
+        Path(str(installed.locate_file(n))) for n in (installed.read_text("top_level.txt") or "").split()
+    )
+    files = {name: content for package in packages for name, content in _files_of(package).items()}
+    return files if all(name.endswith(".py") for name in files) else {}
+
+
+def _files_of(package: Path) -> dict[str, bytes]:
+    return {
+        path.relative_to(package.parent).as_posix(): path.read_bytes()
+        for path in sorted(package.rglob("*"))
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+
+
+def _pure_wheel(stem: str, sources: dict[str, bytes], info: dict[str, str]) -> Wheel:
+    info = {
+        **info,
+        "WHEEL": f"Wheel-Version: 1.0\nGenerator: swarmlet\nRoot-Is-Purelib: true\nTag: {_PURE}\n",
+    }
+    files = sources | {f"{stem}.dist-info/{name}": text.encode() for name, text in info.items()}
+    record = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
+    files[f"{stem}.dist-info/RECORD"] = "".join([*record, f"{stem}.dist-info/RECORD,,\n"]).encode()
+    return Wheel(f"{stem}-{_PURE}.whl", _zipped(files.items()))
 
 
 def _zipped(files: Iterable[tuple[str, bytes]]) -> bytes:
