@@ -296,5 +296,9 @@ async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(br
         async with visiting(browser, pages) as page:
             await page.go(f"{pages.origin}/nodes/{one.id}")
             await page.sees("No task runs here")
+            place = "document.querySelector('button.more').getBoundingClientRect().top"
+            before = await page.run(place)
+            await page.sees("The node does not answer")
+            assert await page.run(place) == before, "the plots have moved the button"
             await page.click("Show 1 task that ended")
             await page.sees("no such image")

@@ -193,8 +193,8 @@ async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
 
     log = (lab.directory / "manager1" / "daemon.log").read_text()
     done = set(re.findall(r"event='the dashboard was used'.* do='([\w ]+)'", log))
-    # That one has a test of its own.
-    assert {*done, "stack deploy"} == {*ACTIONS}
+    # Those have tests of their own.
+    assert {*done, "stack deploy", "service promote"} == {*ACTIONS}
 
 
 async def test_a_stack_is_edited_with_the_difference_shown_first(browser: Browser, lab: Commands) -> None:

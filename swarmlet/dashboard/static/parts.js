@@ -199,13 +199,16 @@ export const usersOf = (kind, row) =>
 export function lazy(path) {
   const loaded = signal(null);
   const Failed = () => html`<p class="refused" role="alert">This could not be loaded. Reload the page.</p>`;
-  return (name) => (given) => {
+  return (name, meanwhile) => (given) => {
     if (loaded.value) return html`<${loaded.value[name] ?? Failed} ...${given} />`;
     import(path).then((found) => (loaded.value = found), () => (loaded.value = {}));
+    return meanwhile?.();
   };
 }
 export const volumes = lazy("./volumes.js");
-export const Plots = lazy("./plots.js")("Plots");
+// Their room is kept, or the tasks would move away from under the pointer.
+export const Plots = lazy("./plots.js")("Plots", () => html`<section aria-busy="true"><div class="heading"><h2>Last hour</h2></div>
+  <div class="plots"><div class="plot"></div><div class="plot"></div></div></section>`);
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;

@@ -104,11 +104,10 @@ export function Plots({ kind, row }) {
   const limit = (each, format) => each > 0 && row.running > 0 && `limit ${format(each * row.running)}`;
   const gap = found.error ?? (answer?.missing > 0 && (isNode ? "The node does not answer, or runs an older version." : `The share of ${count(found.missing, "node")} is missing: no answer, or an older version.`));
   return html`<section aria-label="Last hour" aria-busy=${!answer}><div class="heading"><h2>Last hour</h2>
-      ${shared.groups.length > 0 && html`<small class="legend">deployment</small>`}</div>
+      ${gap ? html`<small class="gap">${gap}</small>` : shared.groups.length > 0 && html`<small class="legend">deployment</small>`}</div>
     <div class="plots">
       <${Plot} title="Processor" values=${since(found.cpu).map(share)} live=${share(live?.[0])} least=${1.5} format=${percent}
         of=${isNode ? `of ${count(row.cpus, "CPU")}` : limit(100 * row.cpuLimit, percent) || "of one CPU"} ...${shared} />
       <${Plot} title="Memory" values=${since(found.memory)} live=${live?.[1]} least=${2 ** 20} format=${bytes}
-        of=${isNode ? `of ${bytes(row.memory)}` : limit(row.memoryLimit, bytes)} ...${shared} /></div>
-    ${gap && html`<p class="quiet gap">${gap}</p>`}</section>`;
+        of=${isNode ? `of ${bytes(row.memory)}` : limit(row.memoryLimit, bytes)} ...${shared} /></div></section>`;
 }
