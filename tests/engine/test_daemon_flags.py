@@ -32,6 +32,8 @@ FLAGS = {
     "--docker-certs": "{directory}/docker",
     "--listen-addr": "{node.cluster_address}",
     "--advertise-addr": "{node.cluster_address}",
+    "--data-path-addr": "wg-later",
+    "--acme-directory": "none",
     "--runtime": "docker",
     "--balancer": "nftables" if os.geteuid() == 0 else "auto",
     "--docker-host": "{engine_url}",

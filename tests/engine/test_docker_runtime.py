@@ -267,7 +267,8 @@ async def test_host_mode_port_is_reported_as_published(daemon: Daemon) -> None:
     status = controller.port_status()
     assert status is not None
     assert status.ports[0].published_port > 0
-    assert list(controller.endpoint_addresses()) == []
+    # The daemon serves only the clients that come over IPv6.
+    assert [each.is_ipv6_only for each in controller.endpoint_addresses()] == [True]
 
 
 async def test_start_returns_once_the_container_is_healthy(daemon: Daemon) -> None:
