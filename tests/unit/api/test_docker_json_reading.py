@@ -120,7 +120,7 @@ def test_an_unknown_word_names_the_allowed_ones() -> None:
 
     assert refused.value.message == (
         'invalid State: "stuck", expected one of updating, paused, completed, '
-        "rollback_started, rollback_paused, rollback_completed"
+        "rollback_started, rollback_paused, rollback_completed, held"
     )
 
 

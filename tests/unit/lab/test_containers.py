@@ -54,7 +54,7 @@ def test_image_of_the_example_is_made_where_the_engine_lacks_it(
 ) -> None:
     busybox = tmp_path / "busybox"
     busybox.write_bytes(b"static")
-    monkeypatch.setattr(example, "_static_busybox", lambda: busybox)
+    monkeypatch.setattr(example, "static_busybox", lambda: busybox)
     made: list[bytes] = []
 
     def create(request: Request) -> None:

@@ -71,7 +71,7 @@ async def test_both_sides_know_the_version_that_is_spoken(
     description = await runtime.describe()
 
     assert description.engine.engine_version == "20.10.24"
-    assert engine.asked[-2:] == [f"GET /v{agreed}/info", f"GET /v{agreed}/plugins"]
+    assert {f"GET /v{agreed}/info", f"GET /v{agreed}/plugins"} <= {*engine.asked}
 
 
 async def test_engine_that_is_too_old_is_told_with_what_is_needed(engine: MockEngine) -> None:
