@@ -83,6 +83,8 @@ def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client):
         finally:
             is_done.set()
 
+    assert f"root@{worker}: draining\n" in lines
+    assert f"root@{manager}: not draining, as no other node runs web" in output
     version = client.swarmlet("--version").split()[-1]
     assert output.index(f"node2 runs Swarmlet {version}") < output.index(f"node1 runs Swarmlet {version}")
     shown = "node inspect --format '{{.Spec.Availability}} {{len .Spec.Labels}}' node1 node2"

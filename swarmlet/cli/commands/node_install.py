@@ -74,7 +74,7 @@ def upgrade(
     """Upgrade nodes to this version through ssh, one at a time
 
     Without arguments it upgrades all nodes: workers first, the leader last. Each is drained, restarted, and
-    made available again. If it is interrupted, run it again.
+    made available again; one with all tasks of a service is not drained. If it is interrupted, run it again.
     """
     from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
 

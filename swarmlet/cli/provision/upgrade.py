@@ -16,7 +16,7 @@ from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.routes.router import is_router
-from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions
@@ -137,7 +137,9 @@ def _upgrade(client: Client, node: pb.Node, host: Host, settings: Settings) -> N
     with host.step("wait for the other managers"):
         wait_until(lambda: _why_not_restart(client, node), settings.timeout_seconds)
     whole = {service.id for service in client.find(pb.Service, status=True) if _is_whole(service)}
-    if settings.drain and _has_others(client, node):
+    if settings.drain and (names := _only_on(client, node)):
+        host.say(f"not draining, as no other node runs {', '.join(names)}")
+    elif settings.drain and _has_others(client, node):
         host.say("draining")
         with host.step("drain the node"):
             client.update(pb.Node, node.id, _drain)
@@ -156,6 +158,13 @@ def _why_not_restart(client: Client, node: pb.Node) -> str:
     """A manager restarts only while all others are there."""
     others = [each for each in client.find(pb.Node) if each.id != node.id and each.HasField("manager_status")]
     return ", ".join(filter(None, map(why_not_ready, others))) if node.HasField("manager_status") else ""
+
+
+def _only_on(client: Client, node: pb.Node) -> list[str]:
+    """The services that a drain would interrupt. Their tasks keep running while the daemon restarts."""
+    running = [task for task in client.find(pb.Task) if is_running(task) and not is_router(task)]
+    elsewhere = {task.service_id for task in running if task.node_id != node.id}
+    return sorted({task.service_name for task in running if task.service_id not in elsewhere})
 
 
 def _has_others(client: Client, node: pb.Node) -> bool:
