@@ -102,10 +102,12 @@ def _read(project: Project, path: KeyPath, kind: type[M], found: Mapping[str, An
 
 def _needs(project: Project, name: str) -> list[str]:
     services = project.section("services")
+    # A task that starts too early is restarted, but a step of pre_start that fails ends the rollout.
+    has_steps = any(each.get("pre_start") for each in (services[name], services[name].get(EXTENSION, {})))
     found = []
     for other, dependency in services[name].get("depends_on", {}).items():
         condition = dependency.get("condition")
-        if condition not in (HEALTHY, COMPLETED):
+        if condition not in (HEALTHY, COMPLETED) and not (has_steps and other in services):
             continue
         place = ("services", name, "depends_on", other)
         if other not in services:

@@ -17,9 +17,10 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
+from swarmlet.api.routes.spec import route_name
 from swarmlet.util.quantities import format_duration
 
-_ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Host", "Name")
+_ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Name")
 """The first of these that an item of a list has identifies it; without any, its position does."""
 
 
@@ -143,7 +144,8 @@ def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
     pairs = []
     for position, (message, item) in enumerate(zip(messages, shown, strict=True)):
         key = next((item[name] for name in _ITEM_KEYS if isinstance(item, dict) and name in item), position)
-        pairs.append((str(key), _Item(message, item)))
+        name = route_name(message) if isinstance(message, pb.Route) else str(key)
+        pairs.append((name, _Item(message, item)))
     return _by_key(pairs)
 
 

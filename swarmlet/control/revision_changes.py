@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.control.difference import Difference, differences
 
 _DIGEST_LENGTH: Final = len("@sha256:") + 12
-_ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports)\[(.*?)\]")
+_ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports|Routes)\[(.*?)\]")
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,19 @@ def test_a_service_is_created_after_those_that_must_be_healthy_first() -> None:
     assert stack.needs == {"api": ["db", "seed"], "db": [], "seed": ["db"], "web": []}
 
 
+def test_a_migration_waits_for_its_database_also_without_a_condition() -> None:
+    stack = a_stack(
+        """
+        services:
+          api: {image: a, depends_on: [db, elsewhere], pre_start: [{command: migrate}]}
+          db: {image: a}
+          web: {image: a, depends_on: [db], x-swarmlet: {pre_start: [{command: migrate}]}}
+        """
+    )
+
+    assert stack.needs == {"api": ["db"], "db": [], "web": ["db"]}
+
+
 def test_what_dockers_client_forgets_is_sent() -> None:
     stack = a_stack(
         """

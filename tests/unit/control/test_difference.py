@@ -31,6 +31,14 @@ def test_settings_are_named_as_inspect_shows_them(old, new, lines) -> None:
     assert of_containers(old, new) == lines
 
 
+def test_routes_are_known_by_their_names() -> None:
+    api, root = pb.Route(host="b.test", path="/api", target_port=80), pb.Route(host="b.test", target_port=80)
+
+    found = differences(pb.EndpointSpec(routes=[api]), pb.EndpointSpec(routes=[root, api]))
+
+    assert [(each.path, each.old) for each in found] == [("Routes[b.test]", None)]
+
+
 def test_a_field_of_a_newer_version_is_a_difference() -> None:
     newer = pb.ServiceSpec.FromString(b"\xf8\x7f\x01")
 
