@@ -6,6 +6,8 @@ numbering), so "at least running" is a comparison.
 
 from __future__ import annotations
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from swarmlet.api import pb
 from swarmlet.api.pb import TaskState
 
@@ -50,6 +52,13 @@ def is_running(task: pb.Task) -> bool:
 def is_occupying(task: pb.Task) -> bool:
     """Whether the task uses, or may still use, resources of the node it was given to."""
     return bool(task.node_id) and pb.TASK_STATE_ASSIGNED <= task.status.state <= pb.TASK_STATE_RUNNING
+
+
+def in_state_since(task: pb.Task) -> Timestamp:
+    """A daemon that has restarted reports its running tasks again, with a new timestamp."""
+    if task.status.state == pb.TASK_STATE_RUNNING and task.HasField("running_since"):
+        return min(task.status.timestamp, task.running_since, key=Timestamp.ToNanoseconds)
+    return task.status.timestamp
 
 
 def place_of(task: pb.Task) -> str:

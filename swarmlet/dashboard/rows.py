@@ -15,6 +15,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.spec import route_name
+from swarmlet.api.taskstate import in_state_since
 from swarmlet.api.volumes import volume_names
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.store.volumes import ignores_claims
@@ -140,7 +141,7 @@ def task_row(task: pb.Task) -> Row:
         "node": task.node_id,
         "state": word_of(pb.TaskState, status.state),
         "desired": word_of(pb.TaskState, task.desired_state),
-        "since": seconds(status.timestamp),
+        "since": seconds(in_state_since(task)),
         "created": seconds(task.created_at),
         "image": task.spec.container_spec.image,
         "version": task.spec_version.index,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.taskstate import is_desired, place_of
+from swarmlet.api.taskstate import in_state_since, is_desired, place_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
@@ -107,7 +107,7 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[
     image = task.spec.container_spec.image
     error = task.status.err or _why_it_waits(task, now)
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error
-    since = (now - task.status.timestamp.ToDatetime(tzinfo=UTC)).total_seconds()
+    since = (now - in_state_since(task).ToDatetime(tzinfo=UTC)).total_seconds()
     state = pretty_word(word_of(pb.TaskState, task.status.state))
     return {
         "ID": short_id(task.id) if truncate else task.id,

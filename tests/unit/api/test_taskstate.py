@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_occupying, is_running, is_terminal, may_move
+from swarmlet.api.taskstate import in_state_since, is_desired, is_occupying, is_running, is_terminal, may_move
 
 STATES = pb.TaskState.values()
 ENDS = {
@@ -61,3 +61,12 @@ def test_a_task_occupies_its_node_from_assignment_to_its_end() -> None:
     assert min(occupying) == pb.TASK_STATE_ASSIGNED
     assert max(occupying) == pb.TASK_STATE_RUNNING
     assert not is_occupying(a_task(pb.TASK_STATE_ASSIGNED, node_id=""))
+
+
+def test_a_task_that_is_reported_again_has_been_running_since_its_start() -> None:
+    task = pb.Task(status=pb.TaskStatus(state=pb.TASK_STATE_RUNNING))
+    task.running_since.seconds, task.status.timestamp.seconds = 100, 900
+    assert in_state_since(task).seconds == 100
+
+    task.status.state = pb.TASK_STATE_FAILED
+    assert in_state_since(task).seconds == 900
