@@ -18,13 +18,15 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.cli.client import Address
 from swarmlet.cli.errors import CliError
-from swarmlet.lab import cluster, layout
+from swarmlet.lab import cluster, hosts, layout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 from tests import cli_runner
+from tests.engine.engine import EngineMissing, root_file_system
 
 T = TypeVar("T")
 
@@ -178,6 +180,21 @@ def running_lab(*options: str, runtime: str = "process") -> Iterator[Commands]:
         left = cluster.traces(commands.directory)
         shutil.rmtree(parent, ignore_errors=True)
     assert left == []
+
+
+@contextmanager
+def running_hosts(*options: str, images: Sequence[str]) -> Iterator[Commands]:
+    """A lab of hosts, whose engines have busybox under these names. Skips where there can be none."""
+    with tempfile.NamedTemporaryFile(suffix=".tar") as file:
+        try:
+            hosts.require()
+            Path(file.name).write_bytes(root_file_system())
+        except (SwarmletError, EngineMissing) as reason:
+            pytest.skip(str(reason))
+        with running_lab(*options, "--hosts", runtime="docker") as commands:
+            for image in images:
+                commands.lab("image", "load", file.name, "--name", image)
+            yield commands
 
 
 @pytest.fixture(scope="package")

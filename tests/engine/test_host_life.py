@@ -13,10 +13,8 @@ from pathlib import Path
 import docker
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hosts
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from swarmlet.lab import cluster
+from tests.e2e.conftest import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -29,15 +27,8 @@ SERVERS = Path(__file__).with_name("servers.py")
 
 
 @pytest.fixture(scope="module")
-def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--hosts", runtime="docker") as commands:
-        commands.lab("image", "load", str(file), "--name", IMAGE)
+def host() -> Iterator[Commands]:
+    with running_hosts("--managers", "1", images=[IMAGE]) as commands:
         # What a node reports is tested here, not what follows when it is Down.
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "30s", "--task-history-limit", "100")
         yield commands

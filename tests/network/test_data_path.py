@@ -17,13 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.network.netlink.namespaces import Namespace
-from tests.e2e.conftest import running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from tests.e2e.conftest import running_hosts
 from tests.network.test_recovery import IMAGE, Site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
@@ -114,18 +111,11 @@ def key_pair():
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    file = tmp_path_factory.mktemp("image") / "image.tar"
+def site():
     if not (shutil.which("wireguard-go") and shutil.which("wg") and Path("/dev/net/tun").exists()):
         pytest.skip("needs wireguard-go, wireguard-tools and /dev/net/tun")
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "2", "--hosts", runtime="docker") as commands:
+    with running_hosts("--managers", "1", "--workers", "2", images=[IMAGE]) as commands:
         made = Tunnelled(commands, {node: key_pair() for node in NODES})
-        commands.lab("image", "load", str(file), "--name", IMAGE)
         for node in reversed(NODES):
             made.swarmlet("swarm", "leave", "--force", node=node)
         made.script(BEHIND_NAT, NAT.format(address=made.address(BEHIND_NAT)))

@@ -6,10 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from tests.e2e.conftest import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
@@ -22,15 +19,8 @@ OPENED = {
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "3", "--hosts", runtime="docker") as commands:
-        commands.lab("image", "load", str(file), "--name", IMAGE)
+def lab() -> Iterator[Commands]:
+    with running_hosts("--managers", "3", images=[IMAGE]) as commands:
         yield commands
 
 

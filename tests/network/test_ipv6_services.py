@@ -8,10 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
-from tests.e2e.conftest import running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from tests.e2e.conftest import running_hosts
 from tests.network.hosts import has_ipv6
 from tests.network.test_overlay_services import IMAGE, WHO, Overlay
 
@@ -48,15 +46,8 @@ def is_seen(address: str, port: int) -> bool:
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Overlay]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
-        commands.lab("image", "load", str(file), "--name", IMAGE)
+def lab() -> Iterator[Overlay]:
+    with running_hosts("--managers", "1", "--workers", "1", images=[IMAGE]) as commands:
         lab = Overlay(commands)
         ports = [
             f"{PLAIN}:80",
@@ -100,6 +91,9 @@ def test_the_setting_applies_at_once_and_replaces_no_task(lab):
     lab.swarmlet("swarm", "update", "--publish-ipv6", "on")
     lab.commands.until(lambda: all(request(*place)[1] for place in places), "IPv6 clients are served")
     assert lab.task_ids("who") == tasks
+    # A daemon saves its table only once a second, or when it stops in order; the next test kills it.
+    lab.commands.lab("restart", "worker1")
+    lab.commands.until(lambda: all(request(*place)[1] for place in places), "IPv6 clients are served again")
 
 
 def test_a_new_daemon_serves_ipv6_again_without_a_manager(lab):

@@ -19,11 +19,9 @@ import pytest
 from dnslib import RCODE, RR, A, DNSRecord
 
 from swarmlet.api import networks
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hosts
+from swarmlet.lab import cluster
 from swarmlet.network.netlink.namespaces import Namespace
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from tests.e2e.conftest import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
@@ -150,16 +148,9 @@ def mock_nameserver(site: Site) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
+def site() -> Iterator[Site]:
+    with running_hosts("--managers", "1", "--workers", "1", images=[IMAGE]) as commands:
         made = Site(commands)
-        commands.lab("image", "load", str(file), "--name", IMAGE)
         # Tasks stay where they are while a daemon is down.
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "60s")
         with mock_nameserver(made):

@@ -7,11 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.conftest import Commands, running_hosts
 from tests.e2e.test_rollout_gates import UPDATE, images, started, typed
-from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -19,16 +16,8 @@ OLD, NEW = "one-off:1", "one-off:2"
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
-        for image in (OLD, NEW):
-            commands.lab("image", "load", str(file), "--name", image)
+def lab() -> Iterator[Commands]:
+    with running_hosts("--managers", "1", "--workers", "1", images=[OLD, NEW]) as commands:
         commands.swarmlet("network", "create", "-d", "overlay", "back")
         commands.swarmlet("secret", "create", "key", "-", stdin="sesame")
         commands.create(

@@ -15,10 +15,8 @@ import docker
 import pytest
 
 from swarmlet.api import networks
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hosts
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from swarmlet.lab import cluster
+from tests.e2e.conftest import Commands, running_hosts
 from tests.network.overlaying import has_esp
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(180)]
@@ -110,15 +108,8 @@ class Overlay:
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Overlay]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "2", "--hosts", runtime="docker") as commands:
-        commands.lab("image", "load", str(file), "--name", IMAGE)
+def lab() -> Iterator[Overlay]:
+    with running_hosts("--managers", "1", "--workers", "2", images=[IMAGE]) as commands:
         commands.swarmlet("network", "create", "-d", "overlay", "front")
         create(commands, "web", *HEALTH_CHECK, command=WEB, replicas=len(NODES))
         create(commands, "db", "--constraint", "node.hostname==worker1", command="sleep 3600")

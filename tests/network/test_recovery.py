@@ -13,11 +13,9 @@ from ipaddress import IPv4Network
 import docker
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hosts
+from swarmlet.lab import cluster
 from tests import cli_runner
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing, root_file_system
+from tests.e2e.conftest import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -104,16 +102,9 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory) -> Iterator[Site]:
-    file = tmp_path_factory.mktemp("image") / "image.tar"
-    try:
-        hosts.require()
-        file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
+def site() -> Iterator[Site]:
+    with running_hosts("--managers", "1", "--workers", "1", images=[IMAGE]) as commands:
         made = Site(commands)
-        commands.lab("image", "load", str(file), "--name", IMAGE)
         commands.swarmlet("network", "create", "-d", "overlay", "--attachable", "front")
         made.serve("web", WORKER, "--network", "front", "--publish", "7003:80")
         made.serve("asker", MANAGER, "--network", "front")
