@@ -125,7 +125,8 @@ async def inspect(request: web.Request) -> web.StreamResponse:
         control = control_of(request)
         services = (await control.list_services(pb.ListServicesRequest())).services
         tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
-        shown["Services"] = await asyncio.to_thread(network_services, found, services, tasks)
+        if on_it := await asyncio.to_thread(network_services, found, services, tasks):
+            shown["Services"] = on_it
     return json_response(shown)
 
 

@@ -1,8 +1,9 @@
 """Prints where `docker` shows something else on our swarm than on Docker's own: `python -m tests.sidebyside`.
 
 Each has two hosts with engines of their own, so this needs root. The client is the one in PATH, the engines
-are the machine's, or with SWARMLET_LAB_ROOT those of another Debian. Exit status 1 if there is a difference
-that `reasons` does not explain, or a flag of the client that was not tried.
+are the machine's, or with SWARMLET_LAB_ROOT those of another Debian. They must be as new as the client: older
+ones ignore its newer flags. Exit status 1 if there is a difference that `reasons` does not explain, or a flag
+of the client that was not tried.
 """
 
 from __future__ import annotations

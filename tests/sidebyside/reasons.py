@@ -1,6 +1,6 @@
 """Differences that stay, and why ours is what people want; and flags that are not tried.
 
-docs/clients.md has those that somebody who comes from Docker will meet.
+docs/compared.md has those that somebody who comes from Docker will meet.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ REASONS: Final = (
         "workers have the networks of their tasks",
     ),
     (r".*--max-snapshots", "", "a manager keeps one snapshot, and backups are files"),
+    (r"worker: swarm init --data-path-addr", "data path address", "adds what there is instead"),
     (r"worker: swarm join", "invalid join token|connect", "adds what to check"),
 )
 

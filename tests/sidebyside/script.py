@@ -437,10 +437,11 @@ worker: swarm init --availability nothing
 worker: swarm init --default-addr-pool nonsense
 worker: swarm init --default-addr-pool 10.70.0.0/16 --default-addr-pool-mask-length 8
 worker: swarm init --data-path-port 80
+worker: swarm init --data-path-addr nothing
 worker: swarm init --advertise-addr $WORKER_ADDRESS --listen-addr $WORKER_ADDRESS:2377 --autolock \
 --availability drain --cert-expiry 2000h --data-path-port 4790 --default-addr-pool 10.70.0.0/16 \
 --default-addr-pool-mask-length 26 --dispatcher-heartbeat 7s --max-snapshots 0 --snapshot-interval 7000 \
---task-history-limit 2
+--task-history-limit 2 --data-path-addr $WORKER_ADDRESS
 worker: info --format '{{json .Swarm.Cluster.Spec}} {{json .Swarm.Cluster.DefaultAddrPool}}'
 worker: node ls
 worker: network create --driver overlay small
@@ -450,7 +451,7 @@ worker: swarm update --autolock=false
 worker: swarm init --force-new-cluster
 worker: swarm leave --force
 worker: swarm join --token $TOKEN --advertise-addr $WORKER_ADDRESS --listen-addr $WORKER_ADDRESS:2377 \
---availability pause $ADDRESS:2377
+--availability pause --data-path-addr $WORKER_ADDRESS $ADDRESS:2377
 worker: swarm join --token $TOKEN $ADDRESS:2377
 ready $WORKER
 node ls

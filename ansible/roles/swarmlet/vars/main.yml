@@ -25,7 +25,7 @@ swarmlet_data_paths: >-
   {% endfor %}
 swarmlet_peers: >-
   {{ (swarmlet_nodes | map('extract', hostvars) | map(attribute='swarmlet_address') | list
-      + swarmlet_data_paths.split()) | unique | list }}
+      + (swarmlet_data_paths or '').split()) | unique | list }}
 
 # Remembers a node's availability while it is upgraded.
 swarmlet_upgrade_label: swarmlet.upgrade
