@@ -32,7 +32,8 @@ FLAGS = {
     "--docker-certs": "{directory}/docker",
     "--listen-addr": "{node.cluster_address}",
     "--advertise-addr": "{node.cluster_address}",
-    "--data-path-addr": "wg-later",
+    # With a value, it would program this machine's own kernel: tests/network/test_data_path.py has hosts.
+    "--data-path-addr": "",
     "--acme-directory": "none",
     "--runtime": "docker",
     "--balancer": "nftables" if os.geteuid() == 0 else "auto",
