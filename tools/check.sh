@@ -94,8 +94,11 @@ jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
   --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
 
-for package in "api" "store" "manager/orchestrator" "manager/scheduler" "manager/allocator"; do
+# By unit tests alone. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
+for gate in {api,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
+  package=${gate%:*}
   step "coverage of $package"
-  "$bin/coverage" report --include="swarmlet/$package/*" --omit='swarmlet/api/v1/*' --fail-under=90
+  "$bin/coverage" report --include="swarmlet/$package/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
+    tail -n 1
 done
 tail -n 1 "$scratch/pytest.log"

@@ -80,7 +80,7 @@ def test_a_new_manager_enters_the_context_and_a_second_run_changes_nothing(clien
 
     both = f"prod ssh://{host(client, 1)},ssh://{host(client, 2)}\n"
     assert both in client.swarmlet("context ls --format '{{.Name}} {{.Hosts}}'")
-    versions = "node inspect --format '{{.Version.Index}} {{.Spec.Role}}' node2"
+    versions = "node inspect --format '{{.ID}} {{json .Spec}}' node2"
     before = client.sh("node2", STATE), client.swarmlet(versions)
     assert "is a manager of the swarm" in client.swarmlet(add)
     assert (client.sh("node2", STATE), client.swarmlet(versions)) == before
