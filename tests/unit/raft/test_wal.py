@@ -270,7 +270,8 @@ def test_a_torn_frame_before_zeros_is_removed_and_the_journal_goes_on(tmp_path: 
     sizes = write_frames(path)
     whole = path.read_bytes()
 
-    for size in range(sizes[-2] + 1, sizes[-1]):
+    # The encrypted frame may end with zeros by chance, and is whole without those.
+    for size in range(sizes[-2] + 1, len(whole.rstrip(b"\0"))):
         torn = whole[:size].rstrip(b"\0")
         path.write_bytes(torn + bytes(4096))
         journal = Journal(path, KEYS)
