@@ -196,10 +196,10 @@ export const usersOf = (kind, row) =>
   );
 
 /** The components of a module that is left out of the first load, by their names. */
-export function lazy(path) {
+export function lazy(path, meanwhile) {
   const loaded = signal(null);
   const Failed = () => html`<p class="refused" role="alert">This could not be loaded. Reload the page.</p>`;
-  return (name, meanwhile) => (given) => {
+  return (name) => (given) => {
     if (loaded.value) return html`<${loaded.value[name] ?? Failed} ...${given} />`;
     import(path).then((found) => (loaded.value = found), () => (loaded.value = {}));
     return meanwhile?.();
@@ -207,8 +207,8 @@ export function lazy(path) {
 }
 export const volumes = lazy("./volumes.js");
 // Their room is kept, or the tasks would move away from under the pointer.
-export const Plots = lazy("./plots.js")("Plots", () => html`<section aria-busy="true"><div class="heading"><h2>Last hour</h2></div>
-  <div class="plots"><div class="plot"></div><div class="plot"></div></div></section>`);
+export const Plots = lazy("./plots.js", () => html`<section aria-busy="true"><div class="heading"><h2>Last hour</h2></div>
+  <div class="plots"><div class="plot"></div><div class="plot"></div></div></section>`)("Plots");
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;
