@@ -179,12 +179,25 @@ class Page:
             found.scrollIntoView({{ block: "center" }});
             const box = found.getBoundingClientRect();
             const [x, y] = [box.x + Math.min(box.width, 40) / 2, box.y + box.height / 2];
-            return found.contains(document.elementFromPoint(x, y)) ? [x, y] : null;
+            if (!found.contains(document.elementFromPoint(x, y))) return null;
+            // A live page may move it before the pointer is there: that click is then held back.
+            window.aim = new AbortController();
+            addEventListener("click", (event) => {{
+                if (found.contains(event.target)) return;
+                aim.hasMissed = true;
+                event.preventDefault();
+                event.stopImmediatePropagation();
+            }}, {{ capture: true, once: true, signal: aim.signal }});
+            return [x, y];
         }})()"""
-        x, y = await self.until(find)
         self.clicks += 1
-        for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
-            await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, **_MOUSE)
+        for _ in range(5):
+            x, y = await self.until(find)
+            for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
+                await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, **_MOUSE)
+            if await self.until("(window.aim?.abort(), window.aim?.hasMissed ? 'missed' : 'hit')") == "hit":
+                return
+        raise AssertionError(f"{name} keeps moving away")
 
     async def write(self, text: str) -> None:
         """In place of what the focused field has; waits for one."""

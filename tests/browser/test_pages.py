@@ -250,6 +250,8 @@ async def test_a_broken_image_is_found_and_rolled_back_in_four_clicks(
         await page.sees("unknown key listen_adress, line 12")
 
         await page.click("The update of api is paused")
+        # The overview has that line and such a button too.
+        await page.sees("Search and download")
         await page.until("document.querySelector('[role=log]')?.innerText.includes('line 12')")
         await page.click("Roll back")
         await page.sees("+ Image: api:1")
