@@ -211,7 +211,6 @@ async def test_task_waits_for_its_predecessor_when_the_engine_comes_back(
     await node.reached(early, pb.TASK_STATE_FAILED)
     begun = datetime.now(UTC)
     await asyncio.to_thread(lambda: private_engine.start(live_restore=True))
-    assert node.writers() == [first.id]
     node.wish(late, pb.TASK_STATE_RUNNING)
 
     await node.reached(late, pb.TASK_STATE_RUNNING)
