@@ -21,9 +21,11 @@ COVERING = (
     "network",
     "raft",
     "runtime",
+    "stack",
+    "../sim/test_rollout_scenarios.py",
     "store",
 )
-"""Unit tests that run most of the packages whose coverage is checked."""
+"""Tests, from tests/unit, that run most of the packages whose coverage is checked."""
 ON_DEMAND = ("deploy", "ipvs", "slow", "vm")
 """Markers of tests that take many minutes: they run only where `-m` names them."""
 
@@ -55,6 +57,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason="needs root"))
         # Measuring coverage takes half of a test's time again, so other tests are spared it, as are those of
         # hundreds of examples: ordinary ones beside them cover the same.
-        is_covering = any(item.path.is_relative_to(UNIT / name) for name in COVERING)
+        is_covering = any(item.path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)
         if not is_covering or hasattr(getattr(item, "obj", None), "hypothesis"):
             item.add_marker("no_cover")

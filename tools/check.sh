@@ -94,7 +94,7 @@ jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
   --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
 
-# By unit tests alone. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
+# Mostly by unit tests. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
 for gate in {api,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
   package=${gate%:*}
   step "coverage of $package"
