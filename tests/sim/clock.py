@@ -37,7 +37,7 @@ class NothingLeft(Exception):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """No real time passes in it. Only for programs without sockets, threads and processes."""
+    """No real time passes in it. Only for programs without sockets and processes."""
 
     def __init__(self) -> None:
         self._now = 1000.0
@@ -46,6 +46,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._now
+
+    def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Without a thread: the clock would not wait for one, and jump to a timeout or raise NothingLeft."""
+
+        async def work() -> Any:
+            return func(*args)
+
+        return self.create_task(work())
 
     def stand_still(self, seconds: float) -> None:
         """Time passes in which nothing runs here: what was due meanwhile comes late."""
