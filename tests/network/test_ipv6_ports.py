@@ -15,6 +15,7 @@ from ipaddress import IPv4Interface
 from typing import TypeVar
 
 import pytest
+import uvloop
 
 from swarmlet.api import pb
 from swarmlet.network.ingress.backend import PortBackend
@@ -52,7 +53,8 @@ class Daemon:
         self.address = self.node.host.address6
         self.ports = Ipv6Ports(built.names("one").namespace)
         self.paths: dict[str, Ipv6ReturnPaths] = {}
-        self._loop = asyncio.new_event_loop()
+        # As in the daemon. asyncio's own loop leaks a client that it accepts just before the listener closes.
+        self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
