@@ -143,7 +143,8 @@ def test_a_task_says_that_it_ran_out_of_memory_or_what_its_health_check_said(lab
     check = ("--health-interval", "200ms", "--health-cmd", r"printf 'no route\n\033to database'; exit 1")
     lab.create("sick", *once, *check, *IDLE)
 
-    assert "killed because it ran out of memory" in lab.until(lambda: errors(lab, "fat"), "an error")
+    # With or without "probably": the engine does not always notice.
+    assert "because it ran out of memory" in lab.until(lambda: errors(lab, "fat"), "an error")
     assert "task: unhealthy: no route to database" in lab.until(lambda: errors(lab, "sick"), "an error")
 
 

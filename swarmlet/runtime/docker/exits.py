@@ -23,6 +23,7 @@ from swarmlet.runtime.docker.containers import Container
 _DETAILS_TIMEOUT_SECONDS = 2.0
 """The task's replacement waits meanwhile."""
 _POWER_LOSS = "ended when its node lost power or crashed"
+_PROBABLY_OUT_OF_MEMORY = "killed, probably because it ran out of memory"
 _SIGRTMIN = 34
 
 
@@ -37,14 +38,23 @@ async def raise_for_end(engine: Engine, container: Container) -> None:
     if _stop_signal(container) in container.signals:
         raise TaskInterrupted(exit_message(code, "stopped by its engine, or with `docker stop`"), code)
     if code:
-        is_killed = (await _state(engine, container)).get("OOMKilled")
-        raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
+        raise TaskFailed(exit_message(code, _memory_cause(container, await _state(engine, container))), code)
 
 
 async def health_output(engine: Engine, container: Container) -> str:
     """What the last health check that failed has written."""
     log = ((await _state(engine, container)).get("Health") or {}).get("Log") or ()
     return next((str(check.get("Output", "")) for check in reversed(log) if check.get("ExitCode")), "")
+
+
+def _memory_cause(container: Container, state: Json) -> str:
+    """Empty unless the container has ended for lack of memory, or seems to have."""
+    if state.get("OOMKilled"):
+        return OUT_OF_MEMORY
+    # containerd misses the kernel's notice now and then, most often right after the start.
+    is_unexplained = state.get("ExitCode") == 128 + signal.SIGKILL and signal.SIGKILL not in container.signals
+    has_limit = container.inspected.get("HostConfig", {}).get("Memory")
+    return _PROBABLY_OUT_OF_MEMORY if is_unexplained and has_limit else ""
 
 
 async def _state(engine: Engine, container: Container) -> Json:
