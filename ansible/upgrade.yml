@@ -1,7 +1,8 @@
 ---
 # Every node to the release of this checkout, or to swarmlet_version: one after the other, workers first,
-# the leader last. Each is drained, so that its tasks move before anything changes; -e swarmlet_drain=false
-# leaves them where they are, since they outlive the daemon. After a failure, run it again.
+# the leader last. Each is drained, so that its tasks move before anything changes, unless it has all running
+# tasks of a service. -e swarmlet_drain=false leaves all tasks where they are, since they outlive the daemon.
+# After a failure, run it again.
 - name: Put the release beside the running one, and see who is what
   hosts: managers:workers
   become: true

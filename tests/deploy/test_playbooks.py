@@ -113,11 +113,19 @@ def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
     assert len(before) == 1 and site.containers("node2") == before
 
 
-def test_an_upgrade_of_all_nodes_loses_no_request(site: Site) -> None:
+def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running(site: Site) -> None:
+    lone = ("--name", "db", "--constraint", "node.hostname==node2", "--no-resolve-image")
+    site.swarmlet("node1", "service", "create", *lone, "web:1", "busybox", "sleep", "3600")
+    tasks = ("node1", "service", "ps", "--format", "{{.ID}} {{.DesiredState}}", "db")
+    before, on_worker = site.swarmlet(*tasks), site.containers("node4")
+
     with asking([site.machines.address(name) for name in NODES]) as responses:
         site.play("upgrade")
         assert responses() > 100
 
+    assert site.swarmlet(*tasks) == before
+    assert on_worker and not on_worker & site.containers("node4")
+    site.swarmlet("node1", "service", "rm", "db")
     releases = {site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() for name in NODES}
     assert len(releases) == 1 and re.fullmatch(
         rf"releases/{re.escape(__version__)}-[0-9a-f]{{8}}", releases.pop()

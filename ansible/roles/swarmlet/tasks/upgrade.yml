@@ -12,8 +12,37 @@
   changed_when: false
   check_mode: false
 
+- name: See what runs on the node
+  ansible.builtin.command:
+    argv:
+      - swarmlet
+      - node
+      - ps
+      - --format
+      - "{% raw %}{{.Name}} {{.CurrentState}}{% endraw %}"
+      - "{{ swarmlet_node.Swarm.NodeID }}"
+  delegate_to: "{{ swarmlet_witness }}"
+  register: swarmlet_tasks
+  changed_when: false
+  check_mode: false
+
+# A drain would interrupt such a service, while its tasks outlive the restart of the daemon.
+- name: Drain only if no service has all its running tasks on the node
+  ansible.builtin.set_fact:
+    swarmlet_is_drained: "{{ swarmlet_drain | bool and 'only here' not in swarmlet_places }}"
+  vars:
+    swarmlet_task: '(?m)^(?!swarmlet-router[.])(\S+)[.]\w+ Running'
+    swarmlet_service: '(?m)^(\S+) (\d+)/'
+    swarmlet_here: "{{ swarmlet_tasks.stdout | regex_findall(swarmlet_task) }}"
+    swarmlet_places: >-
+      {% for name, running in swarmlet_before.stdout | regex_findall(swarmlet_service) if name in swarmlet_here %}
+      {{ 'only here' if swarmlet_here.count(name) >= running | int else 'elsewhere too' }}
+      {% else %}
+      nothing
+      {% endfor %}
+
 - name: Move the node's tasks elsewhere
-  when: swarmlet_drain
+  when: swarmlet_is_drained
   block:
     - name: Drain the node
       ansible.builtin.command:
@@ -61,7 +90,7 @@
       - "{{ swarmlet_node.Swarm.NodeID }}"
   delegate_to: "{{ swarmlet_witness }}"
   changed_when: true
-  when: swarmlet_drain or swarmlet_upgrade_label in swarmlet_known.Spec.Labels | default({}, true)
+  when: swarmlet_is_drained or swarmlet_upgrade_label in swarmlet_known.Spec.Labels | default({}, true)
 
 - name: Wait until the services that were whole are whole again
   ansible.builtin.command: *services
