@@ -125,7 +125,7 @@ network inspect --format '{{len .Containers}}' front
 FRONT=network inspect --format '{{.Id}}' front
 inspect --format '{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}' box
 ps --filter network=$FRONT --format '{{.Names}} {{.Networks}}'
-events --since 1m --until 0s --filter network=$FRONT --filter event=connect
+events --since 1m --until=-1s --filter network=$FRONT --filter event=connect
 network connect --alias here --driver-opt x=y --ip 10.64.0.77 here box
 network disconnect here box
 network connect --link-local-ip 169.254.7.7 --gw-priority 1 here box
