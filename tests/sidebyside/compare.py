@@ -185,7 +185,8 @@ def _has_all(swarm: Swarm, service: str) -> bool:
         swarm.first,
         ["service", "ps", "-f", "desired-state=running", "--format", "{{.CurrentState}}", service],
     ).stdout.splitlines()
-    return (
+    desired = swarm.docker(swarm.first, ["service", "ps", "--format", "{{.DesiredState}}", service]).stdout
+    return "Remove" not in desired and (
         count.split("/")[0] == count.split("/")[1] == str(sum(each.startswith("Running") for each in running))
     )
 
@@ -225,6 +226,11 @@ def _is_down(swarm: Swarm, node: str) -> bool:
     )
 
 
+def _is_rotated(swarm: Swarm, _: str) -> bool:
+    template = "{{.Swarm.Cluster.RootRotationInProgress}}"
+    return "false" in swarm.docker(swarm.first, ["info", "--format", template]).stdout
+
+
 _WAITS: Final[Mapping[str, Callable[[Swarm, str], bool]]] = {
     "wait": _has_all,
     "settled": _is_settled,
@@ -232,6 +238,7 @@ _WAITS: Final[Mapping[str, Callable[[Swarm, str], bool]]] = {
     "removed": _is_removed,
     "ready": _is_ready_manager,
     "down": _is_down,
+    "rotated": _is_rotated,
 }
 
 

@@ -9,6 +9,7 @@ input, and `unordered:` says that the lines of the answer may come in any order.
     gone SERVICE      until no container of a removed service is left
     ready NODE        until it is ready, and reachable if it manages
     down NODE         until the swarm knows that it is
+    rotated           until the rotation of the root certificate has ended
 """
 
 from __future__ import annotations
@@ -412,6 +413,7 @@ swarm ca
 swarm ca --rotate --ca-cert key
 swarm ca --rotate --ca-cert key --ca-key key
 swarm ca --rotate --detach
+rotated
 swarm ca --rotate --quiet --cert-expiry 900h
 swarm ca --cert-expiry 900h
 swarm ca --external-ca protocol=cfssl,url=https://127.0.0.1:9
