@@ -37,13 +37,14 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab.client import NodeClient, told
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.loadgen import Outcome
+from swarmlet.lab.loadgen import Outcome, fetch
 
 FEWER = 3
 PUBLISHED, PRESERVING, TARGET = 8080, 8081, 80
 PHASE_TIMEOUT_SECONDS = 90.0
 CLIENT_NODE = "manager1"
 """Never drained: a client that is moved asks nobody for a while."""
+_POLL_SECONDS = 0.1
 _HEALTHY = ["CMD", "busybox", "wget", "-q", "-O", "/dev/null", f"http://127.0.0.1:{TARGET}/"]
 
 
@@ -152,10 +153,19 @@ async def mesh(replicas: int = REPLICAS) -> AsyncIterator[Mesh]:
         client_id = await create(lab, _client(network_id))
         await board.until(lambda: len(board.running(service_id)) == replicas)
         await board.until(lambda: len(board.running(client_id)) == 1)
+        # Each node learns of running tasks after the store does.
+        for node in lab.layout.nodes:
+            await until_served(f"http://{node.address}:{PUBLISHED}/")
         vips = board.services[service_id].endpoint.virtual_ips
         address = next(IPv4Interface(vip.addr).ip for vip in vips if vip.network_id == network_id)
         client = await asyncio.to_thread(container_namespace, lab, CLIENT_NODE, "client")
         yield Mesh(lab, board, service_id, str(address), client, Rolling(lab, board, service_id), replicas)
+
+
+async def until_served(url: str) -> None:
+    async with asyncio.timeout(PHASE_TIMEOUT_SECONDS):
+        while not (await fetch(url)).ok:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_SECONDS)
 
 
 def web_spec(network_id: str, replicas: int) -> pb.ServiceSpec:

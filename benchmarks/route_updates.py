@@ -17,14 +17,14 @@ from typing import Any
 from benchmarks import swarm_updates
 from benchmarks.harness import Board, Report, create, persistently, run
 from benchmarks.mesh_clients import asking
-from benchmarks.mesh_updates import PHASE_TIMEOUT_SECONDS, TARGET, Mesh, web_spec
+from benchmarks.mesh_updates import PHASE_TIMEOUT_SECONDS, TARGET, Mesh, until_served, web_spec
 from benchmarks.overlay_lab import CALL_TIMEOUT_SECONDS, IMAGE, create_network, overlay_lab
 from benchmarks.peers.swarm import fresh_swarm
 from benchmarks.rolling import REPLICAS, Rolling
 from swarmlet.api import pb
 from swarmlet.lab import engines, hosts, router_image
 from swarmlet.lab.client import NodeClient, told
-from swarmlet.lab.loadgen import Outcome, fetch
+from swarmlet.lab.loadgen import Outcome
 from tests.engine.engine import root_file_system
 from tests.network import traefik
 
@@ -43,7 +43,7 @@ async def ours(options: argparse.Namespace) -> Mapping[str, Outcome]:
         await board.until(lambda: len(board.running(service_id)) == REPLICAS, timeout=PHASE_TIMEOUT_SECONDS)
         urls = [f"https://{NAME}@{node.address}/" for node in lab.layout.nodes]
         for url in urls:
-            await _until_served(url)
+            await until_served(url)
         web = Mesh(lab, board, service_id, "", Path(), Rolling(lab, board, service_id))
         async with asking(options.rate, urls) as outcomes:
             for number in range(options.rounds):
@@ -56,12 +56,6 @@ async def _use_image(client: NodeClient) -> None:
     got.cluster.spec.router.image = router_image.IMAGE
     request = pb.UpdateClusterRequest(version=got.cluster.version.index, spec=got.cluster.spec)
     await told(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
-
-
-async def _until_served(url: str) -> None:
-    async with asyncio.timeout(PHASE_TIMEOUT_SECONDS):
-        while not (await fetch(url)).ok:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_SECONDS)
 
 
 async def dockers(options: argparse.Namespace) -> Mapping[str, Outcome]:
