@@ -10,6 +10,9 @@ import pytest
 import structlog
 
 UNIT = Path(__file__).with_name("unit")
+SIMULATION = Path(__file__).with_name("sim")
+SIMULATION_TIMEOUT_SECONDS = 900
+"""It only computes: beside labs of many processes, its share of a processor can be very small."""
 COVERING = (
     "agent",
     "api",
@@ -55,6 +58,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=f"only with -m {name}"))
         if item.get_closest_marker("root") and os.geteuid() != 0:
             item.add_marker(pytest.mark.skip(reason="needs root"))
+        if item.path.is_relative_to(SIMULATION):
+            item.add_marker(pytest.mark.timeout(SIMULATION_TIMEOUT_SECONDS))
         # Measuring coverage takes half of a test's time again, so other tests are spared it, as are those of
         # hundreds of examples: ordinary ones beside them cover the same.
         is_covering = any(item.path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)

@@ -18,8 +18,6 @@ import structlog
 from tests.sim import mutants, test_member_scenarios, test_raft_scenarios
 from tests.sim.search import play_seed
 
-pytestmark = pytest.mark.timeout(600)
-
 SEEDS_MAX = 150
 
 CORRECTIONS: dict[str, list[Callable[[], object]]] = {

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 
-import pytest
-
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.dispatcher import HEARTBEAT_SECONDS
 from swarmlet.manager.dispatcher.liveness import MISSED_PERIODS, RETURN_SECONDS
@@ -14,7 +12,6 @@ from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 
 # A timeout ends whatever runs at that moment, and a simulated node that dies of it is Down.
-pytestmark = pytest.mark.timeout(600)
 
 NODES = int(os.environ.get("SWARMLET_SIM_NODES", "100"))
 """Of which three are managers. `tools/search.sh` takes 300."""

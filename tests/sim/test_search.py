@@ -20,8 +20,6 @@ from tests.sim.schedule import Schedule
 from tests.sim.search import gist
 from tests.sim.shrink import Shrinking
 
-pytestmark = pytest.mark.timeout(900)
-
 ROOT = Path(__file__).parents[2]
 # Several defects, each made smaller, must not take longer than a test may.
 SHRINKING = ("--shrink-minutes", "1", "--out", tempfile.gettempdir())
