@@ -12,7 +12,8 @@ import structlog
 UNIT = Path(__file__).with_name("unit")
 SIMULATION = Path(__file__).with_name("sim")
 SIMULATION_TIMEOUT_SECONDS = 900
-"""It only computes: beside labs of many processes, its share of a processor can be very small."""
+"""Beside labs of many processes its share of a processor can be very small. A timeout ends whatever runs at
+that moment, and then looks like a fault of a simulated node."""
 COVERING = (
     "agent",
     "api",

@@ -11,8 +11,6 @@ from swarmlet.manager.dispatcher.liveness import MISSED_PERIODS, RETURN_SECONDS
 from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 
-# A timeout ends whatever runs at that moment, and a simulated node that dies of it is Down.
-
 NODES = int(os.environ.get("SWARMLET_SIM_NODES", "100"))
 """Of which three are managers. `tools/search.sh` takes 300."""
 REPLICAS = 10
