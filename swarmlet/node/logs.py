@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import suppress
 
 import structlog
 from structlog.tracebacks import ExceptionDictTransformer
@@ -11,6 +12,16 @@ from structlog.tracebacks import ExceptionDictTransformer
 from swarmlet.api.errors import InvalidArgument
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+
+class _LossyLogger(structlog.PrintLogger):
+    """Drops a line that cannot be written, as on a full disk: the work that it reports has to go on."""
+
+    def msg(self, message: str) -> None:
+        with suppress(OSError):
+            super().msg(message)
+
+    debug = info = warning = error = critical = msg
 
 
 def configure_logging(level: str, log_format: str) -> None:
@@ -30,6 +41,7 @@ def configure_logging(level: str, log_format: str) -> None:
     }
     if log_format not in renderers:
         raise InvalidArgument(f"unknown log format {log_format!r}: choose text or json")
+    logger = _LossyLogger(sys.stderr)
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
@@ -37,7 +49,7 @@ def configure_logging(level: str, log_format: str) -> None:
             *renderers[log_format],
         ],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        logger_factory=lambda *_: logger,
     )
     logging.basicConfig(
         level=logging.WARNING, stream=sys.stderr, format="level=%(levelname)s %(name)s: %(message)s"
