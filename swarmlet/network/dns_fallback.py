@@ -30,7 +30,10 @@ log = structlog.get_logger(__name__)
 
 
 async def stand_in(
-    attachments: Path, table: EndpointTable, *, answers: Callable[[], None], is_relieved: Callable[[], bool]
+    attachments: Path,
+    table: EndpointTable,
+    is_relieved: Callable[[], bool],
+    answers: Callable[[], None] = lambda: None,
 ) -> None:
     """Returns when a daemon has taken over, or no container is left. Calls `answers` once names resolve."""
     known = Attachments(attachments)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 import threading
 import urllib.request
@@ -15,8 +14,8 @@ import pytest
 from tests.deploy.laptop import client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import why_not
-from tests.documentation import ROOT
 from tests.engine.engine import root_file_system
+from tests.released import sources
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
@@ -40,14 +39,11 @@ BY_HAND = f"""
 def client():
     if reason := why_not("sshd", "ssh", "dockerd", "docker", "busybox", "git"):
         pytest.skip(reason)
-    archive = ["git", "-C", ROOT, "archive", PREVIOUS, "swarmlet", "packaging"]
-    old = subprocess.run(archive, capture_output=True, check=False)
-    if old.returncode != 0:
-        pytest.skip(f"the checkout does not have commit {PREVIOUS}")
+    old = sources.archive(PREVIOUS, "swarmlet", "packaging")
     with machines_in_memory() as machines, client_of(machines) as client:
         client.boot("node1", "node2")
         for name in ("node1", "node2"):
-            client.sh(name, BY_HAND, old.stdout)
+            client.sh(name, BY_HAND, old)
             client.sh(name, f"docker import - {IMAGE}", root_file_system())
         yield client
 

@@ -24,10 +24,10 @@ from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
+from tests.released import sources
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
-ROOT = Path(__file__).parents[2]
 PREVIOUS = os.environ.get("UPGRADE_FROM", "753d5de")
 """A commit of this checkout: the last release."""
 IMAGE = "upgrade-test:1"
@@ -38,14 +38,8 @@ REQUESTS_PER_SECOND = 100.0
 @pytest.fixture
 def previous(tmp_path: Path) -> Path:
     """Where the previous commit is installed, from its own packaging; beside the packages that it needs."""
-    # Also where the checkout belongs to another user.
-    git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
-    archive = subprocess.run([*git, "archive", PREVIOUS], capture_output=True, check=False)
-    if archive.returncode != 0:
-        pytest.skip(f"this checkout has no previous commit: {archive.stderr.decode().strip()}")
     source, installed = tmp_path / "source", tmp_path / "installed"
-    source.mkdir()
-    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+    sources.extract(PREVIOUS, source)
     pip = [sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation"]
     subprocess.run([*pip, "--target", installed, source], capture_output=True, check=True)
     where = [sys.executable, "-c", "import swarmlet; print(swarmlet.__file__)"]
