@@ -2,7 +2,7 @@
 
 Traffic between containers is the kernel's and needs no daemon, but DNS does. The DNS fallback reads what
 the daemon has saved: which containers are on which network, and the endpoint table. The next daemon
-redirects DNS to itself again and starts a DNS fallback of its own, upon which this one exits.
+starts a DNS fallback of its own, redirects DNS to itself again, and then tells this one to exit.
 """
 
 from __future__ import annotations
@@ -11,11 +11,16 @@ import os
 import select
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
-# `main` imports all else only once this DNS fallback is needed: most never are.
+# `main` imports all else only once this DNS fallback is needed: most never are. By then a later version may
+# be installed, so those names have to stay.
 
 TAKE_OVER_TIMEOUT_SECONDS = 10.0
+
+_PID_FILE = "deputy"
+"""Names the DNS fallback that answers. One that finds another's id there, or no file, exits."""
 
 
 class DnsFallback:
@@ -25,13 +30,11 @@ class DnsFallback:
         """The files that `network.attachments` and `agent.task_store` write."""
         self._files = [str(attachments), str(endpoints)]
         self._log = attachments.with_name("deputy.log")
+        self._pid_file = attachments.with_name(_PID_FILE)
         self._process: subprocess.Popen[bytes] | None = None
 
     def keep(self) -> None:
-        """Makes sure that a DNS fallback is running.
-
-        Call it only once DNS is redirected to this daemon: the predecessor's DNS fallback exits then.
-        """
+        """Makes sure that a DNS fallback waits for the end of this process."""
         if self._process is None or self._process.poll() is not None:
             # Not the daemon's standard error: whoever reads that would wait for the DNS fallback's end too.
             with self._log.open("wb") as log:
@@ -42,6 +45,10 @@ class DnsFallback:
                     stderr=log,
                     start_new_session=True,
                 )
+
+    def relieve_predecessor(self) -> None:
+        """Makes the DNS fallback of an earlier daemon exit. Call it once DNS is redirected to this one."""
+        self._pid_file.unlink(missing_ok=True)
 
     def take_over(self) -> None:
         """Hands DNS to the DNS fallback, as happens when this process ends.
@@ -64,9 +71,8 @@ class DnsFallback:
 
 def main() -> None:
     attachments, endpoints = map(Path, sys.argv[1:])
-    newest = attachments.with_name("deputy")
+    pid_file = attachments.with_name(_PID_FILE)
     own = f"{os.getpid()}\n"
-    newest.write_text(own)
     sys.stdin.buffer.read()
 
     import asyncio
@@ -79,12 +85,15 @@ def main() -> None:
 
     def is_relieved() -> bool:
         try:
-            return newest.read_text() != own
+            # On a full disk the file stays empty.
+            return pid_file.read_text() not in (own, "")
         except OSError:
-            # The node has left the swarm.
+            # A daemon has taken over, or the node has left the swarm.
             return True
 
     def say_so() -> None:
+        with suppress(OSError):
+            pid_file.write_text(own)
         os.dup2(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), sys.stdout.fileno())
 
     table = TableFile(endpoints, BOOT_ID.read_text().strip()).load()

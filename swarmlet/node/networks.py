@@ -35,17 +35,17 @@ from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address
 from swarmlet.util.histogram import Histogram
-from swarmlet.util.task_set import TaskSet, cancel
+from swarmlet.util.task_set import TaskSet, cancel, to_the_end
 
 if TYPE_CHECKING:
     from swarmlet.network.dataplane import KernelDataplane
     from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 
 DNS_FALLBACK_SECONDS = 10.0
-"""The pause between checks that a DNS fallback runs.
+"""The pause between checks that this daemon's DNS fallback runs, and no other.
 
-By the first check, the plane has undone what the predecessor's DNS fallback may have redirected to itself
-while this daemon started.
+The predecessor's may redirect queries to itself while this daemon starts. By the first check, the plane has
+undone that.
 """
 
 _ENDPOINTS = "endpoints"
@@ -297,10 +297,8 @@ class NodeNetwork:
     async def _keep_dns_fallback(self) -> None:
         while True:
             await asyncio.sleep(DNS_FALLBACK_SECONDS)
-            try:
-                await asyncio.to_thread(self.dns_fallback.keep)
-            except OSError as error:
-                log.warning("DNS for containers will stop with this daemon", error=str(error))
+            await _for_dns_fallback(self.dns_fallback.keep)
+            await _for_dns_fallback(self.dns_fallback.relieve_predecessor)
 
     async def _try_kernel(self) -> str:
         """Sets up overlay networks in the kernel; returns the reason if that fails, else ""."""
@@ -339,6 +337,8 @@ class NodeNetwork:
                 cut_off_seconds=self.cut_off_seconds,
             )
             remembered = await asyncio.to_thread(self.remembered)
+            # Before queries are redirected to this daemon, which may crash at any time.
+            await _for_dns_fallback(self.dns_fallback.keep)
             await plane.start(remembered, balancer=self.desired_balancer)
         except (SwarmletError, OSError) as error:
             return str(error)
@@ -357,3 +357,11 @@ class NodeNetwork:
         except ValueError:
             return None
         return address if isinstance(address, IPv4Address) else None
+
+
+async def _for_dns_fallback(step: Callable[[], None]) -> None:
+    try:
+        # To the end: it must not overtake the handover in `close`.
+        await to_the_end(asyncio.to_thread(step))
+    except OSError as error:
+        log.warning("DNS for containers may stop with this daemon", error=str(error))

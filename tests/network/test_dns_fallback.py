@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from dnslib import RCODE, DNSRecord
@@ -20,6 +24,7 @@ from swarmlet.network.attachments import Endpoint
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.dns_fallback import DnsFallback
 from tests.network.hosts import Host, can_make_namespaces, segment
+from tests.released import RELEASES, sources
 
 pytestmark = [
     pytest.mark.root,
@@ -63,48 +68,100 @@ def resolve(name: str) -> list[str] | None:
     return [str(record.rdata) for record in response.rr]
 
 
-def start_deputy(notes: tuple[Path, Path]) -> subprocess.Popen[bytes]:
+@contextmanager
+def started(notes: tuple[Path, Path], **environment: str) -> Iterator[subprocess.Popen[bytes]]:
+    """A DNS fallback as released daemons start it. Closing its input is the end of its daemon."""
     command = [sys.executable, "-P", "-m", "swarmlet.node.deputy", *map(str, notes)]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=os.environ | environment) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
-def test_names_are_answered_from_the_daemons_end_until_the_next_has_a_deputy(
+def end_daemon_of(fallback: subprocess.Popen[bytes]) -> None:
+    """Returns when the DNS fallback answers."""
+    fallback.stdin.close()
+    assert fallback.stdout.read() == b""
+
+
+def test_names_are_answered_from_the_daemons_end_until_the_next_one_relieves_the_fallback(
     notes: tuple[Path, Path], container: Host
 ) -> None:
-    with start_deputy(notes) as dns_fallback:
-        assert dns_fallback.stdin is not None and dns_fallback.stderr is not None
-        dns_fallback.stdin.close()
-        # That it begins is what it says first.
-        assert b"answering DNS queries in its place" in dns_fallback.stderr.readline()
-        found = None
-        while found is None and dns_fallback.poll() is None:
-            found = container.run(lambda: resolve("web"))
+    with started(notes) as fallback:
+        end_daemon_of(fallback)
 
-        assert found == ["10.0.1.2"]
+        assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
 
-        with start_deputy(notes) as successor:
-            assert dns_fallback.wait(TIMEOUT_SECONDS) == 0
-            successor.kill()
+        DnsFallback(*notes).relieve_predecessor()
+
+        assert fallback.wait(TIMEOUT_SECONDS) == 0
     assert container.run(lambda: resolve("web")) is None
+
+
+def test_daemons_that_crash_in_a_row_leave_one_fallback(notes: tuple[Path, Path], container: Host) -> None:
+    with started(notes) as first, started(notes) as second:
+        end_daemon_of(first)
+        end_daemon_of(second)
+
+        assert first.wait(TIMEOUT_SECONDS) == 0
+        assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
+
+
+def assert_names_are_handed_over(notes: tuple[Path, Path], container: Host) -> None:
+    DnsFallback(*notes).take_over()
+
+    assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
+    DnsFallback(*notes).relieve_predecessor()
+    while container.run(lambda: resolve("web")) is not None:
+        pass
 
 
 def test_a_daemon_that_stops_hands_names_over_without_a_gap(
     notes: tuple[Path, Path], container: Host
 ) -> None:
-    DnsFallback(*notes).take_over()
+    assert_names_are_handed_over(notes, container)
 
-    assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
-    with start_deputy(notes) as successor:
-        while container.run(lambda: resolve("web")) is not None:
-            assert successor.poll() is None
-        successor.kill()
+
+def test_names_are_answered_on_a_full_disk(notes: tuple[Path, Path], container: Host) -> None:
+    disk = notes[0].with_name("disk")
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", disk], check=True)
+    try:
+        attachments, endpoints = (Path(shutil.copy(each, disk)) for each in notes)
+        with pytest.raises(OSError, match="No space left"):
+            (disk / "filler").write_bytes(bytes(65536))
+
+        assert_names_are_handed_over((attachments, endpoints), container)
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@pytest.mark.parametrize("release", [release.name for release in RELEASES])
+def test_the_waiting_fallback_of_a_release_answers_after_an_upgrade_in_place(
+    release: str, notes: tuple[Path, Path], container: Host, tmp_path: Path
+) -> None:
+    installed = tmp_path / "installed"
+    sources.extract(release, installed, "swarmlet")
+    with started(notes, PYTHONPATH=str(installed)) as fallback:
+        # It writes this file just before it begins to wait.
+        while not (tmp_path / "deputy").exists():
+            assert fallback.poll() is None
+        shutil.rmtree(installed / "swarmlet")
+        (installed / "swarmlet").symlink_to(sources.ROOT / "swarmlet")
+
+        fallback.stdin.close()
+
+        while (found := container.run(lambda: resolve("web"))) is None:
+            assert fallback.poll() is None
+        assert found == ["10.0.1.2"]
 
 
 def test_without_containers_there_is_nothing_to_do(notes: tuple[Path, Path]) -> None:
     attachments, _ = notes
     attachments.write_text('{"networks": {}, "joined": []}')
 
-    with start_deputy(notes) as dns_fallback:
-        dns_fallback.communicate(timeout=TIMEOUT_SECONDS)
+    with started(notes) as fallback:
+        fallback.communicate(timeout=TIMEOUT_SECONDS)
 
-        assert dns_fallback.returncode == 0
+        assert fallback.returncode == 0

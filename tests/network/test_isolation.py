@@ -27,6 +27,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
 IMAGE = "isolation-test:1"
 MANAGER, WORKER = "manager1", "worker1"
+ON_WORKER = ("b", "confined", "bridged")
 ADMIN, TARGET, PUBLISHED = 80, 81, 7002
 SERVERS = f"httpd -p {ADMIN} -h /etc && exec httpd -f -p {TARGET} -h /etc"
 SUBNET = "{{(index .IPAM.Config 0).Subnet}}"
@@ -213,7 +214,10 @@ def test_the_ingress_network_is_no_way_to_the_other_addresses_of_a_task(site: Si
 
 
 def assert_only_tasks_with_a_way_out_get_outside_names(site: Site) -> None:
-    site.commands.until(lambda: site.resolve("confined", "b") == RCODE.NOERROR, "names are answered")
+    site.commands.until(
+        lambda: all(site.resolve(service, "b") == RCODE.NOERROR for service in ON_WORKER),
+        "names are answered",
+    )
     site.queries.clear()
 
     assert site.resolve("confined", "secret.example.test") == RCODE.SERVFAIL
@@ -254,7 +258,21 @@ def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: Site, rul
     assert connects(here, worker, PUBLISHED)
 
 
-def test_the_deputy_gives_no_outside_names_either(site: Site) -> None:
+def test_the_dns_fallback_gives_no_outside_names_either(site: Site) -> None:
+    site.kill_daemon(WORKER)
+
+    assert_only_tasks_with_a_way_out_get_outside_names(site)
+
+
+def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: Site) -> None:
+    def redirects() -> set[str]:
+        listing = ("nft", "list", "table", "ip", "swarmlet_asked")
+        return {run_in(site.inside(service), *listing) for service in ON_WORKER}
+
+    before = redirects()
+    site.commands.lab("start", WORKER)
+    site.commands.until(lambda: redirects().isdisjoint(before), "queries go to the new daemon")
+
     site.kill_daemon(WORKER)
 
     assert_only_tasks_with_a_way_out_get_outside_names(site)
