@@ -161,10 +161,10 @@ class PrivateEngine:
 
     def _end_shims(self) -> None:
         """Where the engine did not come up again, nobody else ends what its containers ran under."""
-        for command_line in Path("/proc").glob("[0-9]*/cmdline"):
+        for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if f"\0-address\0{self.directory}/" in command_line.read_text(errors="replace"):
-                    os.kill(int(command_line.parent.name), signal.SIGKILL)
+                if f"\0-address\0{self.directory}/" in (process / "cmdline").read_text(errors="replace"):
+                    os.kill(int(process.name), signal.SIGKILL)
 
     def _end_containerd(self, signal_number: int) -> None:
         """dockerd leaves its containerd behind when it is killed, and its next start trips over the files."""

@@ -279,7 +279,7 @@ def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: S
 
 
 def test_tasks_that_an_earlier_version_started_are_isolated_too(site: Site) -> None:
-    (file,) = (site.commands.directory / WORKER).rglob("attachments.json")
+    (file,) = (site.commands.directory / WORKER).glob("*/worker/attachments.json")
     records = json.loads(file.read_text())
     joined = [{**each, "asks_others": True} for each in records["joined"]]
     file.write_text(json.dumps({"networks": records["networks"], "joined": joined}))

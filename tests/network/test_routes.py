@@ -9,6 +9,7 @@ import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -319,10 +320,10 @@ def test_a_port_that_a_program_of_the_host_has_is_reported(site):
 
 
 def test_the_router_and_its_files_go_with_the_last_route(site):
-    files = ("find", "/dev/shm", "-name", "routes.yml")
-    assert site.on("worker1", *files)
+    # By the task's id: the hosts of all labs share this directory.
+    (file,) = Path("/dev/shm").glob(f"swarmlet-*/{site.routers()['worker1']}*/router/routes.yml")
 
     site.swarmlet("service", "rm", "shop")
 
     site.until(lambda: not site.commands.rows("service", "ls"), "no service is left")
-    site.until(lambda: not site.on("worker1", *files), "the router's file is gone")
+    site.until(lambda: not file.exists(), "the router's file is gone")
