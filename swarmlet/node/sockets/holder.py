@@ -164,9 +164,10 @@ def _is_mounted(listener: socket.socket) -> bool:
     except OSError:
         return False
     device, name = f"{os.major(number)}:{os.minor(number)}", f"/{path.name}"
-    for mounts in Path("/proc").glob("[0-9]*/mountinfo"):
+    # The pattern ends at the directory: inside it, `glob` raises when the process ends meanwhile.
+    for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            rows = map(str.split, mounts.read_text(errors="replace").splitlines())
+            rows = map(str.split, (process / "mountinfo").read_text(errors="replace").splitlines())
             if any(row[2] == device and row[3].endswith(name) for row in rows):
                 return True
     return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import socket
 import subprocess
@@ -128,3 +129,19 @@ def test_without_a_daemon_a_keeper_refuses_clients_and_ends_once_nobody_needs_it
         running.join()
 
     assert list(place.iterdir()) == []
+
+
+def test_the_search_for_mounts_passes_over_processes_that_end_meanwhile(place, monkeypatch):
+    def ended(original):
+        def call(path, *words, **options):
+            if path.name == "mountinfo":
+                raise ProcessLookupError(errno.ESRCH, "No such process")
+            return original(path, *words, **options)
+
+        return call
+
+    with bind_private(place / "docker.sock") as listener:
+        for name in ("stat", "open"):
+            monkeypatch.setattr(Path, name, ended(getattr(Path, name)))
+
+        assert not holder._is_mounted(listener)
