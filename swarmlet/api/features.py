@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 3
+FEATURE_LEVEL = 4
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -27,6 +27,7 @@ node's description says which level its version knows.
 1: the first that there is; it asks for nothing that versions before it do not do.
 2: volume claims; networks with the drivers of plugins.
 3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
+4: secrets and configs that change with their services; single writers; backups of volumes.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
