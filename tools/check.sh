@@ -5,6 +5,7 @@
 #
 #   PYTHON=...       the interpreter of the environment to use (default: .venv/bin/python)
 #   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
+#   CHECK_SUITES=1   fail if a suite runs no test: for machines that have all that the tests need
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -90,9 +91,14 @@ step "tests"
 jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
 # Coverage of what it is asked of below alone: the rest runs faster without.
 "${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
-  --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
+  --junitxml="$scratch/report.xml" --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
   --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
+
+if [ -n "${CHECK_SUITES:-}" ]; then
+  step "every suite ran"
+  "$python" -m tools.check_suites "$scratch/report.xml"
+fi
 
 # Mostly by unit tests. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
 for gate in {api,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do

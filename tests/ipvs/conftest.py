@@ -19,7 +19,7 @@ import pytest
 from tests.ipvs.qemu import OUT, Kernel, why_not
 
 RESULTS = "SWARMLET_TEST_RESULTS"
-STORY = "test_story.py"
+STORY = "test_scenario.py"
 SILENCE_TIMEOUT_SECONDS = 1800.0
 TEST_TIMEOUT_SECONDS = 600
 _POLL_SECONDS = 0.2
