@@ -31,6 +31,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.grpc_streams import raise_if_cancelled
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import TaskSet, cancel, first_of, to_the_end
 
 BACKOFF_SECONDS_MIN = 0.05
@@ -213,7 +214,7 @@ class Agent:
             await asyncio.sleep(RUNTIME_RETRY_SECONDS)
 
     async def _keep_session(self) -> None:
-        backoff_seconds = BACKOFF_SECONDS_MIN
+        backoff = Backoff(BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
         was_redirected = False
         while True:
             redirected = False
@@ -232,13 +233,12 @@ class Agent:
                 log.exception("the session with the leader failed")
             finally:
                 if self.is_connected:
-                    backoff_seconds = BACKOFF_SECONDS_MIN
+                    backoff.reset()
                     self.cut_off_since = asyncio.get_running_loop().time()
             if self._table is None and not redirected:
                 await self._take_up_remembered()
             if not redirected:
-                await asyncio.sleep(backoff_seconds * self._rng.uniform(0.5, 1.0))
-                backoff_seconds = min(2 * backoff_seconds, BACKOFF_SECONDS_MAX)
+                await asyncio.sleep(backoff.next_seconds() * self._rng.uniform(0.5, 1.0))
             was_redirected = redirected
 
     async def _hold_session(self) -> None:

@@ -157,6 +157,7 @@ class ReconcileLoop:
 
     async def run(self) -> None:
         """Runs until cancelled. Refused changes, and exceptions in planners, are logged and retried."""
+        self._is_all_due = True
         with self._store.listening(self), acting_as(controller(self.name)):
             await self._plan_forever()
 

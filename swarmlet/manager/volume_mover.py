@@ -23,6 +23,7 @@ from swarmlet.control.resources.volume_calls import call_node
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import stop
+from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.volumes import users_of, write_claim
 from swarmlet.store.watch import WatchOverflow
@@ -44,7 +45,8 @@ async def keep_moving(store: Store, agents: AgentCaller, now: Callable[[], datet
                 attempts = {_attempt(c): c for c in store.view.volume_claims.find("moving", True)}
                 running = {key: task for key, task in running.items() if key in attempts}
                 for key in attempts.keys() - running.keys():
-                    running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
+                    with acting_as(controller("volume-move")):
+                        running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
                 with suppress(WatchOverflow):
                     await watcher.next()
     finally:

@@ -52,6 +52,7 @@ from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
+from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
@@ -64,7 +65,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.raft.state import RaftSettings
 from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.registry.tags import check_tag
-from swarmlet.store.authors import NODE, acting_as, controller
+from swarmlet.store.authors import NODE
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.transport.addresses import join_address, split_address
@@ -83,7 +84,6 @@ from swarmlet.util.task_set import TaskSet, cancel
 FORWARD_SECONDS = 10.0
 JOIN_LEADER_SECONDS = 7.0
 """How long a joining node's request waits for a leader; a little less than the node itself waits."""
-LEAD_AGAIN_SECONDS = 1.0
 
 log = structlog.get_logger(__name__)
 
@@ -419,35 +419,25 @@ class Manager:
             await cancel(leading)
 
     async def _lead(self) -> None:
-        while True:
-            try:
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(self.dispatcher.run(), name="dispatcher")
-                    group.create_task(self._keeper.run(), name="managers")
-                    group.create_task(keep_spread(self._movable_sessions, self._rng), name="spreading")
-                    group.create_task(keep_on_transport(self.dispatcher, self.address), name="changeover")
-                    with acting_as(controller("volume-move")):
-                        group.create_task(
-                            keep_moving(self.store, self._calls, self._now), name="volume moves"
-                        )
-                    group.create_task(keep_notifying(self._control, self._now), name="notifications")
-                    follower = ImageFollower(self.store, self._control, self._check_tag, self._now)
-                    group.create_task(follower.run(), name="images")
-                    certificates = keep_certificates(self.store, self._authority, self._now)
-                    with acting_as(controller("certificates")):
-                        group.create_task(certificates, name="certificates")
-                    group.create_task(self._control.runs.remove_abandoned(), name="one-off tasks")
-                    self.controllers = [
-                        ReconcileLoop(self.store, each, now=self._now)
-                        for each in all_controllers(self.dispatcher.usage)
-                    ]
-                    for loop in self.controllers:
-                        group.create_task(loop.run(), name=loop.name)
-            except Exception:
-                log.exception("a component of the leader failed; restarting all of them")
-            finally:
-                self.controllers = ()
-            await asyncio.sleep(LEAD_AGAIN_SECONDS)
+        store, now = self.store, self._now
+        self.controllers = [
+            ReconcileLoop(store, each, now=now) for each in all_controllers(self.dispatcher.usage)
+        ]
+        jobs: dict[str, Job] = {
+            "dispatcher": self.dispatcher.run,
+            "managers": self._keeper.run,
+            "session-balancer": lambda: keep_spread(self._movable_sessions, self._rng),
+            "transport-switch": lambda: keep_on_transport(self.dispatcher, self.address),
+            "volume-move": lambda: keep_moving(store, self._calls, now),
+            "notifications": lambda: keep_notifying(self._control, now),
+            "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
+            "certificates": lambda: keep_certificates(store, self._authority, now),
+            "one-off-tasks": self._control.runs.remove_abandoned,
+        }
+        try:
+            await supervise(jobs | {f"controller:{loop.name}": loop.run for loop in self.controllers})
+        finally:
+            self.controllers = ()
 
 
 def _concerns_rights_or_cluster(change: Change) -> bool:

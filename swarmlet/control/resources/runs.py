@@ -15,10 +15,8 @@ from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
 
-import structlog
-
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.ids import new_id
 from swarmlet.api.privileges import requested_privileges
@@ -38,14 +36,11 @@ RUNS_MAX = 256
 NO_NODE_SECONDS = 5.0
 STOP_GRACE_PERIOD_NS = 2 * 10**9
 """Short, as nobody waits for it: a container's first process often ignores the stop signal."""
-RETRY_SECONDS = 0.5
 # A shell's exit codes, and Docker's, by what both runtimes say after the program's name in quotes.
 _EXIT_CODES = {
     r'": (executable file not found|stat .*: no such file or directory)': 127,
     r'": (permission denied|is a directory)': 126,
 }
-
-log = structlog.get_logger(__name__)
 
 
 class Runs:
@@ -162,7 +157,7 @@ class Runs:
             raise FailedPrecondition(f"node {hostname} of task {task.name}: {error}") from error
 
     async def remove_abandoned(self) -> None:
-        """Runs while this manager leads."""
+        """Removes the tasks whose client is gone. A job of the leader: raises the store's errors."""
         tasks = self._store.view.tasks
         with self._store.watching(_is_new_run) as watcher:
             while True:
@@ -178,11 +173,7 @@ class Runs:
                 if not abandoned:
                     await first_of(watcher.next(), self._call_ended.wait())
                     continue
-                try:
-                    await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
-                except SwarmletError as error:
-                    log.warning("one-off tasks not removed, trying again", error=str(error))
-                    await asyncio.sleep(RETRY_SECONDS)
+                await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
 
 
 def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:

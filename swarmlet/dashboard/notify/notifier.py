@@ -24,6 +24,7 @@ from swarmlet.dashboard.notify import webhook
 from swarmlet.dashboard.notify.tracker import Tracker
 from swarmlet.store.store import Transaction
 from swarmlet.store.watch import WatchOverflow
+from swarmlet.util.backoff import Backoff
 
 POLL_SECONDS: Final = 1.0
 POST_PAUSE_SECONDS: Final = 2.0
@@ -78,7 +79,7 @@ class _Notifier:
         self._now = now
         self._tracker = Tracker()
         self._next_post_at = 0.0
-        self._backoff_seconds = BACKOFF_SECONDS_FIRST
+        self._backoff = Backoff(BACKOFF_SECONDS_FIRST, BACKOFF_SECONDS_MAX)
 
     async def run(self) -> None:
         feed = Feed(_Leader(self._control))
@@ -86,10 +87,7 @@ class _Notifier:
             with feed.wanted():
                 while True:
                     await asyncio.sleep(POLL_SECONDS)
-                    try:
-                        await self._step(feed)
-                    except SwarmletError as error:
-                        log.debug("notifications wait for the store", reason=error.message)
+                    await self._step(feed)
         finally:
             await feed.stop()
 
@@ -120,13 +118,12 @@ class _Notifier:
         try:
             await webhook.post(self._url, webhook.payload(self._cluster.id, news))
         except webhook.PostFailed as error:
-            pause = max(self._backoff_seconds, min(error.retry_after_seconds, 3600))
+            pause = max(self._backoff.next_seconds(), min(error.retry_after_seconds, 3600))
             self._next_post_at = loop.time() + pause
-            self._backoff_seconds = min(2 * self._backoff_seconds, BACKOFF_SECONDS_MAX)
             log.warning("a notification could not be posted", reason=str(error), retry_seconds=pause)
             return str(error)
         self._next_post_at = loop.time() + POST_PAUSE_SECONDS
-        self._backoff_seconds = BACKOFF_SECONDS_FIRST
+        self._backoff.reset()
         for entry in news:
             entry.is_pending, entry.reason = False, ""
         return ""

@@ -39,6 +39,7 @@ from swarmlet.manager.certificates.outside import (
     T,
 )
 from swarmlet.manager.reconcile import ReconcileLoop
+from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.certificates import forget_attempt
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import WatchOverflow
@@ -83,7 +84,8 @@ async def keep_certificates(store: Store, outside: Outside, now: Callable[[], da
         group.create_task(
             ReconcileLoop(store, CertificateLifecycle(outside.default_directory), now=now).run()
         )
-        group.create_task(_Issuer(store, outside, now).run())
+        with acting_as(controller("certificates")):
+            group.create_task(_Issuer(store, outside, now).run())
 
 
 class _Superseded(Exception):
@@ -189,7 +191,7 @@ class _Issuer:
             log.warning("certificate not stored", certificate=certificate_id, error=str(error))
             pace.not_before = self._seconds() + CHECK_SECONDS[0]
         except Exception:
-            # A defect here must not restart the dispatcher and all other controllers.
+            # A defect here must not interrupt the orders of other certificates.
             log.exception("certificate not issued", certificate=certificate_id)
             pace.not_before = self._seconds() + backoff.UNAVAILABLE_SECONDS[1]
         finally:
