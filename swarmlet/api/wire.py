@@ -25,3 +25,8 @@ TOO_OLD = (
     "the daemon that has to answer runs an older version of Swarmlet, which cannot do this: upgrade it first"
 )
 """What gRPC's UNIMPLEMENTED means between our own programs."""
+
+SCHEDULES_PAUSED = (
+    'This swarm was restored, and its schedules are paused until "swarmlet swarm resume": no backups, '
+    "scheduled jobs, updates of followed images, certificate orders or notifications."
+)

@@ -288,6 +288,7 @@ def _changed_fields(old: StoredObject | None, new: StoredObject | None) -> list[
     names = _differing(getattr(old, "spec", None), getattr(new, "spec", None))
     if isinstance(old, pb.Cluster) and isinstance(new, pb.Cluster):
         names += ["JoinTokens"] * (old.join_tokens != new.join_tokens)
+        names += ["Recovery"] * (old.recovery != new.recovery)
         names += ["UnlockKey"] * (old.unlock_key != new.unlock_key)
         names += ["Notifications"] * (old.notifications.url != new.notifications.url)
     return names

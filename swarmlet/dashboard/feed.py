@@ -159,6 +159,7 @@ class Feed(SharedPoller):
             "managers": managers,
             "warnings": [info.error] if info.error else list(info.warnings),
             "lost": self._lost_since,
+            "schedulesPaused": info.schedules_paused,
             "self": info.node_id,
             "answers": self._node.hostname,
             "version": info.version,

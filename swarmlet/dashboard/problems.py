@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final
 
+from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.control.quorum_errors import NO_LEADER
 from swarmlet.dashboard.rows import Row
 
@@ -273,6 +274,8 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
             advice="Services keep running on the nodes that are up.",
         )
         return
+    if standing.get("schedulesPaused"):
+        yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED)
     lost = [manager["id"] for manager in managers if not manager["reachable"]]
     spare = (len(managers) - 1) // 2 - len(lost)
     for node_id in lost:

@@ -31,6 +31,7 @@ from swarmlet.registry.reference import ImageReference, followed_tag
 from swarmlet.registry.tags import TagCheck
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import digest_of, interval_of, is_busy, next_check, next_turn
+from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.util.task_set import TaskSet
@@ -111,6 +112,8 @@ class ImageFollower:
     def _begin_checks(self, work: TaskSet) -> datetime | None:
         """Begins the checks that are due, as far as there is room. Returns when the next one is."""
         view, now = self._store.view, self._now()
+        if are_paused(view):
+            return None
         names: list[str] = view.services.index_keys("followed_tag")
         self._seen_at = {name: self._seen_at.get(name, now) for name in names}
         backoffs = {
@@ -241,6 +244,8 @@ def _registry_of(name: str) -> str:
 
 
 def _is_relevant(change: Change) -> bool:
+    if isinstance(change.current, pb.Cluster):
+        return change.differs(lambda cluster: cluster.HasField("recovery"))
     return isinstance(change.current, pb.FollowedTag) or any(
         isinstance(each, pb.Service) and each.spec.follow_image_ns for each in (change.old, change.new)
     )

@@ -23,6 +23,7 @@ from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
+from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.keyring import SealBroken
 from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
@@ -198,7 +199,11 @@ class SwarmNode:
             leader = self.manager.raft.leader
             response.leader_id = leader.node_id if leader is not None else ""
             response.feature_level = self.manager.store.view.feature_level
-            notifications = (self.manager.store.view.cluster() or pb.Cluster()).notifications
+            cluster = self.manager.store.view.cluster() or pb.Cluster()
+            response.schedules_paused = cluster.HasField("recovery")
+            if response.schedules_paused:
+                response.warnings.append(SCHEDULES_PAUSED)
+            notifications = cluster.notifications
             response.notifies = bool(notifications.url)
             if notifications.error:
                 response.warnings.append(f"The last notification could not be posted: {notifications.error}")

@@ -10,6 +10,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import stat
 import subprocess
 import tempfile
@@ -31,6 +32,29 @@ _KEEP_ALL = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--xattrs-excl
 _END_OF_ARCHIVE = bytes(1024)
 _ZEROS = bytes(CHUNK_BYTES)
 _MESSAGE_BYTES_MAX = 600
+_LINE_BYTES_MAX = 64 << 10
+_FOREIGN_ATTRIBUTE = re.compile(
+    r"l?setxattrat: Cannot set '(?!(?:user|trusted|security|system)\.)(.{1,255}?)' extended attribute"
+)
+_REFUSALS = (
+    (
+        r"Removing leading `/+' from",
+        'it has absolute paths; make it with relative ones: "tar -C DIRECTORY -cf FILE ."',
+    ),
+    (r"Removing leading `.*\.\./?' from|.*: Member name contains '\.\.'", 'it has a path with ".."'),
+    (
+        r"Archive is compressed|.*does not look like a tar archive",
+        "it does not look like a tar archive, plain or compressed with gzip",
+    ),
+    (r"Unexpected EOF", "it is cut off"),
+    (r"Skipping to next header|A lone zero block", "it is damaged"),
+    (r".*(: Wrote only \d+ of|No space left on device)", "the node's disk is full"),
+    (
+        r"l?setxattrat: Cannot set ('.*') extended attribute for file (.*)",
+        r"the node's file system cannot store the extended attribute \1 of \2",
+    ),
+)
+"""tar's messages, which often say what it would do instead, and the reason for the user."""
 
 T = TypeVar("T")
 _threads = ThreadPoolExecutor(TRANSFERS_MAX, "archive")
@@ -52,8 +76,11 @@ async def pack(directory: Path) -> AsyncGenerator[bytes, None]:
             raise (ChangedWhileRead if status == 1 else FailedPrecondition)(_first_lines(messages))
 
 
-async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> None:
-    """Into an empty directory; tar writes nothing outside it. Raises InvalidArgument, FailedPrecondition."""
+async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> str:
+    """Unpacks into an empty directory; tar writes nothing outside it. Returns a warning, or nothing.
+
+    Raises InvalidArgument, FailedPrecondition.
+    """
     async with _tar(directory, "--extract", "--same-owner", "--same-permissions") as (tar, messages):
         assert tar.stdin is not None
         tail = b""
@@ -64,12 +91,13 @@ async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> None:
                 await _in_thread(tar.stdin.write, chunk)
             await _in_thread(tar.stdin.close)
         status = await _in_thread(tar.wait)
-        messages.seek(0)
         # Also what tar only warns of: an absolute path, an attribute that the disk cannot store.
-        if status or messages.read(1):
-            raise InvalidArgument(f"cannot unpack the archive: {_first_lines(messages)}")
+        refusal, skipped = await _in_thread(_read_messages, messages)
+        if status or refusal:
+            raise InvalidArgument(f"cannot unpack the archive: {refusal or 'tar was killed'}")
         if tail != _END_OF_ARCHIVE:
             raise InvalidArgument("the archive is cut off, or has other data after its end")
+    return f"skipped extended attributes that Linux does not have, such as {skipped}" if skipped else ""
 
 
 async def check_links(directory: Path) -> None:
@@ -168,6 +196,21 @@ async def _tar(
             await _in_thread(tar.wait)
             with suppress(BrokenPipeError):
                 pipe.close()
+
+
+def _read_messages(messages: IO[bytes]) -> tuple[str, str]:
+    """Returns why the archive is refused, and the first attribute of another system that tar skipped."""
+    messages.seek(0)
+    skipped = ""
+    while data := messages.readline(_LINE_BYTES_MAX):
+        line = data.decode(errors="replace").strip().removeprefix("tar: ")
+        if foreign := _FOREIGN_ATTRIBUTE.match(line):
+            skipped = skipped or foreign[1]
+            continue
+        line = line[:_MESSAGE_BYTES_MAX]
+        reasons = (found.expand(text) for words, text in _REFUSALS if (found := re.match(words, line)))
+        return next(reasons, line), skipped
+    return "", skipped
 
 
 def _first_lines(messages: IO[bytes]) -> str:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -196,6 +199,20 @@ def test_a_backup_that_is_damaged_or_not_ours_leaves_the_node_as_it_was(
     node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(file))
     output = node.swarmlet("system", "restore", "--passphrase-file", str(secret), str(file), fails=True)
     assert "already part of a swarm" in output
+
+
+def test_a_backup_goes_through_pipes(daemons: Daemons) -> None:
+    node = daemons.ready("manager1")
+    node.swarmlet("swarm", "init")
+    node.swarmlet("config", "create", "kept", "-", stdin="text")
+    swarmlet = [sys.executable, "-m", "swarmlet", "-H", node.host]
+    environment = {**os.environ, "SWARMLET_BACKUP_PASSPHRASE": "correct horse"}
+
+    saved = subprocess.check_output([*swarmlet, "system", "backup", "-"], env=environment)
+    node.swarmlet("swarm", "leave", "--force")
+    subprocess.run([*swarmlet, "system", "restore", "-"], input=saved, env=environment, check=True)
+
+    assert "kept" in node.swarmlet("config", "ls")
 
 
 def test_hosts_of_a_restored_swarm_get_their_labels_back_once(daemons: Daemons, tmp_path: Path) -> None:

@@ -151,6 +151,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_MANAGER_TOKEN_FIELD_NUMBER: _builtins.int
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     NOTIFY_URL_FIELD_NUMBER: _builtins.int
+    RESUME_SCHEDULES_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     version: _builtins.int
     rotate_worker_token: _builtins.bool
@@ -158,6 +159,8 @@ class UpdateClusterRequest(_message.Message):
     rotate_unlock_key: _builtins.bool
     notify_url: _builtins.str
     """Where the leader posts problems; empty: nowhere. Absent: as before."""
+    resume_schedules: _builtins.bool
+    """Ends the pause that began with `swarm restore`."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     def __init__(
@@ -170,10 +173,11 @@ class UpdateClusterRequest(_message.Message):
         rotate_manager_token: _builtins.bool = ...,
         rotate_unlock_key: _builtins.bool = ...,
         notify_url: _builtins.str | None = ...,
+        resume_schedules: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__notify_url: _TypeAlias = _typing.Literal["notify_url"]  # noqa: Y015
     _WhichOneofArgType__notify_url: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url"]  # noqa: Y015
@@ -3194,6 +3198,7 @@ class SwarmInfoResponse(_message.Message):
     SESSION_TRANSPORT_FIELD_NUMBER: _builtins.int
     MAJORITY_LOST_SECONDS_FIELD_NUMBER: _builtins.int
     NOTIFIES_FIELD_NUMBER: _builtins.int
+    SCHEDULES_PAUSED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_addr: _builtins.str
@@ -3215,6 +3220,8 @@ class SwarmInfoResponse(_message.Message):
     """For how long this manager has not reached a majority of the managers; 0 while it does."""
     notifies: _builtins.bool
     """On managers: whether the leader posts problems to a URL."""
+    schedules_paused: _builtins.bool
+    """On managers: see Cluster.recovery."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.ManagerAddress]: ...
     @_builtins.property
@@ -3250,11 +3257,12 @@ class SwarmInfoResponse(_message.Message):
         session_transport: _builtins.str = ...,
         majority_lost_seconds: _builtins.float = ...,
         notifies: _builtins.bool = ...,
+        schedules_paused: _builtins.bool = ...,
         data_path: _objects_pb2.DataPath | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "runtime", b"runtime", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "runtime", b"runtime", "schedules_paused", b"schedules_paused", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -445,6 +445,7 @@ class Cluster(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ACCESS_TOKENS_FIELD_NUMBER: _builtins.int
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
     subnet_size: _builtins.int
@@ -495,6 +496,10 @@ class Cluster(_message.Message):
     def notifications(self) -> Global___Notifications:
         """Absent while they are off. From feature level 3 on: older managers would show the URL."""
 
+    @_builtins.property
+    def recovery(self) -> Global___Recovery:
+        """From `swarm restore` until `swarm resume`. Schedules are paused while it is present."""
+
     def __init__(
         self,
         *,
@@ -518,14 +523,78 @@ class Cluster(_message.Message):
         feature_level: _builtins.int = ...,
         access_tokens: _abc.Iterable[Global___AccessToken] | None = ...,
         notifications: Global___Notifications | None = ...,
+        recovery: Global___Recovery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class Recovery(_message.Message):
+    """How a swarm from a backup continues on new hosts. From feature level 4 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_TIME_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def backup_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecoveryHost]: ...
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What was changed so that services can run on the new hosts."""
+
+    def __init__(
+        self,
+        *,
+        backup_time: _timestamp_pb2.Timestamp | None = ...,
+        hosts: _abc.Iterable[Global___RecoveryHost] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_time", b"backup_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time", b"backup_time", "hosts", b"hosts", "notes", b"notes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
+
+@_typing.final
+class RecoveryHost(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    hostname: _builtins.str
+    @_builtins.property
+    def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The hostnames of the former nodes whose place it takes."""
+
+    @_builtins.property
+    def spec(self) -> _specs_pb2.NodeSpec:
+        """Their role, availability and labels."""
+
+    def __init__(
+        self,
+        *,
+        hostname: _builtins.str = ...,
+        replaces: _abc.Iterable[_builtins.str] | None = ...,
+        spec: _specs_pb2.NodeSpec | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "replaces", b"replaces", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryHost: _TypeAlias = RecoveryHost  # noqa: Y015
 
 @_typing.final
 class NotifiedProblem(_message.Message):

@@ -12,7 +12,10 @@ from typing import Any
 
 import click
 
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
+
+_PROGRAM = "/usr/local/bin/swarmlet"
 
 
 def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -45,7 +48,12 @@ def _run_there(url: str, ctx: click.Context) -> int:
             else:
                 words.append(f"{max(param.opts, key=len)}={ctx.params[param.name]}")
     host = Host(session.parse(url))
-    line = host.as_root(f"/usr/local/bin/swarmlet {shlex.join(words)}")
+    if session.run(host.destination, f"test -x {_PROGRAM}").status != 0:
+        raise CliError(
+            f'Swarmlet is not installed on {host}. These install it: "swarmlet swarm init {host}", '
+            f'"swarmlet node add {host}", "swarmlet system restore FILE {host}"'
+        )
+    line = host.as_root(f"{_PROGRAM} {shlex.join(words)}")
     # With a terminal the command can ask for the unlock key.
     terminal = ("-t", "-oLogLevel=ERROR") if key is None and sys.stdin.isatty() else ()
     return subprocess.run(host.destination.command(*terminal, run=line), input=key, check=False).returncode

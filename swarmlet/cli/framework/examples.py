@@ -106,6 +106,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "swarm join": "--token-file token 192.0.2.10:2377",
     "swarm join-token": "worker",
     "swarm leave": "--force",
+    "swarm resume": "",
     "swarm unlock": "",
     "swarm unlock-key": "--rotate",
     "swarm update": "--task-history-limit 2",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import click
 
@@ -26,7 +27,10 @@ SSH_LABEL = "swarmlet.ssh"
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
+_RESTORE_TIMEOUT_SECONDS = 600.0
 _POLL_SECONDS = 0.5
+
+Response = TypeVar("Response")
 
 
 def init_swarm(
@@ -34,10 +38,7 @@ def init_swarm(
 ) -> tuple[Client, str]:
     """Returns a client of the new manager, and the name of its context. Raises CliError."""
     url = host.destination.url
-    with user_errors():
-        known = [each for each in contexts.names() if url in contexts.hosts_of(each)]
-        name = name or next(iter(known), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-"))
-        before = contexts.hosts_of(name)
+    name, before = _context_for(host, name)
     host.check()
     with host.step("check the host"):
         if host.membership is not None and url not in before:
@@ -55,9 +56,11 @@ def init_swarm(
         with user_errors():
             contexts.save(name, [url])
     with host.step("initialize the swarm"):
-        client = _connect(options, host)
+        client = connect(options, host)
         if host.membership is None:
-            response = _initialize(client, host, request)
+            response = _with_address(
+                host, request, lambda: client.once(client.local.Init, request, _MEMBERSHIP_TIMEOUT_SECONDS)
+            )
             warn(response.warnings, "WARNING: ")
             click.echo(f"Swarm initialized: {host} ({response.node_id}) is now a manager.")
         elif client.read(client.local.Info, pb.SwarmInfoRequest()).control_available:
@@ -65,6 +68,45 @@ def init_swarm(
         else:
             raise Refused(f'it is a worker of a swarm: to start anew, first "swarmlet -H {url} swarm leave"')
         _settle(client, host, client.get(pb.Node, "self").id)
+    return client, name
+
+
+def restore_swarm(
+    options: GlobalOptions,
+    host: Host,
+    first: pb.RestoreRequest,
+    state: bytes,
+    *,
+    name: str,
+    kernel_settings: bool,
+) -> tuple[Client, str]:
+    """Makes a checked host the manager of a backup's swarm. Returns a client, and the name of its context.
+
+    Raises CliError.
+    """
+    from swarmlet.node.backup.file_format import restore_requests
+
+    url = host.destination.url
+    with host.step("check the host"):
+        _check_state(host)
+        if host.membership is not None:
+            raise Refused(f'it is part of a swarm: first run "swarmlet -H {url} swarm leave --force"')
+    host.check_new()
+    host.install(kernel_settings=kernel_settings)
+    name, _ = _context_for(host, name)
+    with host.step("restore the state"):
+        client = connect(options, host)
+        response = _with_address(
+            host,
+            first,
+            lambda: client.once(
+                client.local.Restore, restore_requests(first, state), _RESTORE_TIMEOUT_SECONDS
+            ),
+        )
+        with user_errors():
+            contexts.save(name, [url])
+        click.echo(f"Swarm {first.header.cluster_id} restored: {host} ({response.node_id}) is its manager.")
+        _settle(client, host, response.node_id)
     return client, name
 
 
@@ -98,7 +140,7 @@ def add_nodes(
             host.admit()
         with host.step("join the swarm"):
             if host.membership is None:
-                node_id = _join(client, _connect(options, host), role or "worker", request)
+                node_id = _join(client, connect(options, host), role or "worker", request)
             else:
                 node_id = host.membership.node_id
             found = _settle(client, host, node_id, is_manager=role == "manager")
@@ -134,7 +176,7 @@ def why_not_ready(node: pb.Node) -> str:
     return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"
 
 
-def _connect(options: GlobalOptions, host: Host) -> Client:
+def connect(options: GlobalOptions, host: Host) -> Client:
     return options._replace(host=host.destination.url, context="").connect()
 
 
@@ -160,9 +202,20 @@ def _check_member(client: Client, host: Host, cluster_id: str, role: str) -> Non
             raise Refused(f'it is a manager: run "swarmlet node demote {found.description.hostname}"')
 
 
-def _initialize(client: Client, host: Host, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
+    """The name of the context for a swarm's first host, and the hosts that it has now."""
+    with user_errors():
+        known = [each for each in contexts.names() if host.destination.url in contexts.hosts_of(each)]
+        name = name or next(iter(known), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-"))
+        return name, contexts.hosts_of(name)
+
+
+def _with_address(
+    host: Host, request: pb.SwarmInitRequest | pb.RestoreRequest, send: Callable[[], Response]
+) -> Response:
+    """Sends the request, and again with an address if the host has several."""
     try:
-        return client.once(client.local.Init, request, _MEMBERSHIP_TIMEOUT_SECONDS)
+        return send()
     except DaemonError as error:
         # The address at which ssh arrived, unless that is IPv6 or the end of a tunnel.
         is_usable = "." in host.login.address and not host.login.address.startswith("127.")
@@ -172,7 +225,7 @@ def _initialize(client: Client, host: Host, request: pb.SwarmInitRequest) -> pb.
     host.say(
         f"of its addresses, other nodes will use {request.advertise_addr}; --advertise-addr sets another"
     )
-    return client.once(client.local.Init, request, _MEMBERSHIP_TIMEOUT_SECONDS)
+    return send()
 
 
 def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:
@@ -198,7 +251,9 @@ def _settle(client: Client, host: Host, node_id: str, *, is_manager: bool = Fals
             node.spec.role = pb.NODE_ROLE_MANAGER
 
     found = client.get(pb.Node, node_id)
-    if SSH_LABEL not in found.spec.labels or (is_manager and found.spec.role != pb.NODE_ROLE_MANAGER):
+    # A new node may have inherited the label of a former one, from a backup.
+    is_labelled = SSH_LABEL in found.spec.labels and host.membership is not None
+    if not is_labelled or (is_manager and found.spec.role != pb.NODE_ROLE_MANAGER):
         client.update(pb.Node, node_id, edit)
     wait_until(lambda: why_not_ready(client.get(pb.Node, node_id)), _READY_TIMEOUT_SECONDS)
     return client.get(pb.Node, node_id)

@@ -51,6 +51,8 @@ class Clusters(ControlBase):
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
             if request.HasField("notify_url"):
                 _set_notify_url(changed, request.notify_url)
+            if request.resume_schedules:
+                changed.ClearField("recovery")
             root_pem = current.root_ca.certificate_pem
             if request.rotate_worker_token:
                 changed.join_tokens.worker = tokens.generate(root_digest(root_pem), self.token_rng)

@@ -12,6 +12,7 @@ from swarmlet.ca.route_certificates import check_signable, parse_certificate
 from swarmlet.control.base import ControlBase
 from swarmlet.store.certificates import certificate_for, forget_attempt
 from swarmlet.store.routes import routed_hosts
+from swarmlet.store.schedules import check_not_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -70,6 +71,8 @@ class RouteCertificates(ControlBase):
                 )
             if current.spec.automatic and not _served_by(transaction.view, current):
                 raise FailedPrecondition(f"certificate {request.name} serves no route")
+            if current.spec.source == pb.CERTIFICATE_SOURCE_ACME:
+                check_not_paused(transaction.view)
             if current.failure.rate_limited and retry_at > self.now():
                 raise FailedPrecondition(
                     f"{current.failure.message}; the next attempt is at {retry_at:%Y-%m-%d %H:%M} UTC"

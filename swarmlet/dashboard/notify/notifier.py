@@ -22,6 +22,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.notify import webhook
 from swarmlet.dashboard.notify.tracker import Tracker
+from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.backoff import Backoff
@@ -41,7 +42,7 @@ async def keep_notifying(control: Control, now: Callable[[], datetime]) -> None:
 
     def present_url() -> str:
         cluster = store.view.cluster()
-        return "" if cluster is None else cluster.notifications.url
+        return "" if cluster is None or are_paused(store.view) else cluster.notifications.url
 
     with store.watching(lambda change: isinstance(change.current, pb.Cluster)) as watcher:
         while True:

@@ -41,6 +41,7 @@ from swarmlet.manager.certificates.outside import (
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.certificates import forget_attempt
+from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import WatchOverflow
 
@@ -162,6 +163,8 @@ class _Issuer:
     def _due_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig, now: float) -> float:
         spec, pace = certificate.spec, self._paces[certificate.id]
         if spec.source == pb.CERTIFICATE_SOURCE_USER:
+            return math.inf
+        if spec.source == pb.CERTIFICATE_SOURCE_ACME and are_paused(self._store.view):
             return math.inf
         if spec.automatic and (
             certificate.HasField("unused_since") or spec.source != source_for(spec.name, settings)

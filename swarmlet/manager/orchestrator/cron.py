@@ -13,6 +13,7 @@ from swarmlet.api.jobs import begin_run, next_run
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 
 LATE_MAX = timedelta(minutes=1)
@@ -57,6 +58,8 @@ def _begin_or_skip(
 
 def _reason_to_skip(s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
     """Empty when the run may begin."""
+    if are_paused(s.view):
+        return "schedules are paused"
     newest = next_run(schedule, max(due - timedelta(seconds=1), s.now - LATE_MAX))
     if newest > s.now and schedule.missed == pb.SCHEDULE_MISSED_SKIP:
         return "no manager led at that time"

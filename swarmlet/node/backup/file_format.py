@@ -10,15 +10,11 @@ Used by the command line, where the passphrase is; the daemon never sees it.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import hashlib
 import os
 import struct
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -27,7 +23,6 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.util.files import sync_directory
 
 MAGIC = b"SWBACK\x00\x01"
 FORMAT = 1
@@ -45,7 +40,6 @@ _KEY_BYTES = 32
 _SALT_BYTES = 16
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
-_NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 @dataclass(frozen=True)
@@ -140,50 +134,9 @@ def decode(data: bytes, source: str) -> Sealed:
     return Sealed(header, source, body[:end], body[end:])
 
 
-def read(path: Path) -> Sealed:
-    """Raises OSError, or InvalidArgument for anything but a complete backup."""
-    return decode(path.read_bytes(), str(path))
-
-
-def write(path: Path, content: bytes, *, overwrite: bool) -> None:
-    """Writes the file durably, with mode 0600; a crash leaves either the old content or the whole file.
-
-    Raises FileExistsError unless `overwrite`, and OSError; a failed attempt leaves nothing behind.
-    """
-    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    aside = Path(name)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        if overwrite:
-            aside.replace(path)
-        else:
-            _put(aside, path)
-    finally:
-        aside.unlink(missing_ok=True)
-    sync_directory(path.parent)
-
-
-def _put(aside: Path, path: Path) -> None:
-    try:
-        # Unlike a rename, a link never replaces a file that was created there meanwhile.
-        path.hardlink_to(aside)
-    except OSError as error:
-        if error.errno not in _NO_LINKS:
-            raise
-        with contextlib.suppress(FileNotFoundError):
-            path.lstat()
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
-        aside.replace(path)
-
-
-def restore_requests(
-    header: pb.BackupHeader, state: bytes, advertise_addr: str
-) -> Iterator[pb.RestoreRequest]:
-    """The requests that send a backup to the daemon: the header, then the state in pieces."""
-    yield pb.RestoreRequest(header=header, advertise_addr=advertise_addr)
+def restore_requests(first: pb.RestoreRequest, state: bytes) -> Iterator[pb.RestoreRequest]:
+    """The requests that send a backup to the daemon: the one with the header, then the state in pieces."""
+    yield first
     for start in range(0, len(state), CHUNK_BYTES):
         yield pb.RestoreRequest(state=state[start : start + CHUNK_BYTES])
 

@@ -126,7 +126,8 @@ class Transfers:
             )
             directory = _directory(staging)
             yield pb.VolumeAnswer()
-            await archives.unpack(_chunks(inputs), directory)
+            if warning := await archives.unpack(_chunks(inputs), directory):
+                yield pb.VolumeAnswer(warning=warning)
             if call.move_id:
                 checksum, _ = await asyncio.gather(archives.checksum(directory), archives.sync(directory))
                 yield pb.VolumeAnswer(checksum=checksum)

@@ -160,3 +160,16 @@ async def test_the_url_is_in_no_log_error_or_response(quick) -> None:
 async def test_older_managers_would_show_the_url_so_it_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="feature level 3"):
         await set_url(make_desk(a_cluster(feature_level=2)), "https://example.test/hook")
+
+
+async def test_a_restored_swarm_posts_nothing_until_it_is_resumed(quick) -> None:
+    restored = a_cluster(feature_level=4, recovery=pb.Recovery())
+    desk = make_desk(restored, a_node("lost", state=pb.NODE_STATE_DOWN))
+
+    async with leading(desk):
+        cluster = await set_url(desk, f"http://127.0.0.1:{unused_port()}/")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(stored(desk, lambda found: found.problems), 0.5)
+        resume = pb.UpdateClusterRequest(version=cluster.version.index, resume_schedules=True)
+        await desk.control.update_cluster(resume)
+        await stored(desk, lambda found: found.problems)

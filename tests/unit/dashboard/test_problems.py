@@ -238,3 +238,9 @@ def test_an_update_whose_tasks_never_found_a_node_is_blamed() -> None:
     service = an_updated_service(pb.UPDATE_STATE_COMPLETED)
 
     assert offers_rollback(service, an_unplaced_row(service))
+
+
+def test_paused_schedules_are_a_problem() -> None:
+    (found,) = manager_problems({**NO_STANDING, "leader": "1", "schedulesPaused": True}, {}, ())
+
+    assert found.title == "Schedules are paused" and "swarm resume" in found.reason

@@ -1,6 +1,7 @@
 """A directory survives the way through tar whole, and no archive reaches outside its directory."""
 
 import io
+import lzma
 import os
 import tarfile
 
@@ -99,9 +100,10 @@ FILE, SOFT, HARD = tarfile.REGTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
     ("archive", "reason"),
     [
         (archive_of(("../escaped", FILE, "")), r"\.\."),
-        (archive_of(("/escaped", FILE, "")), "leading `/'"),
+        (archive_of(("/escaped", FILE, "")), "has absolute paths"),
         (archive_of(("up", SOFT, ".."), ("up/escaped", FILE, "")), "up/escaped"),
-        (archive_of(("up", HARD, "../neighbour")), r"\.\./"),
+        (archive_of(("up", HARD, "../neighbour")), r"a path with \"\.\."),
+        (lzma.compress(archive_of(("one", FILE, ""))), "plain or compressed with gzip"),
         (archive_of(("here", SOFT, "."), ("up", SOFT, "here/..")), "outside the volume"),
         (archive_of(("one", FILE, ""), ("two", FILE, ""))[:512], "cut off"),
         (b"just some text\n" * 100, "not look like a tar archive"),
@@ -121,3 +123,19 @@ async def test_bad_archive_is_refused_and_writes_nothing_outside(copy, archive, 
 
     assert sorted(path.name for path in copy.parent.iterdir()) == ["copy", "neighbour"]
     assert (copy.parent / "neighbour").stat().st_nlink == 1
+
+
+async def test_attributes_of_macos_are_skipped_with_a_warning(original, copy):
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for number in range(50):
+            entry = tarfile.TarInfo(f"photo{number}")
+            entry.uid, entry.gid = os.geteuid(), os.getegid()
+            entry.pax_headers = {"SCHILY.xattr.com.apple.provenance": "x", "SCHILY.xattr.user.note": "kept"}
+            tar.addfile(entry)
+
+    async def chunks():
+        yield archive.getvalue()
+
+    assert "com.apple.provenance" in await archives.unpack(chunks(), copy)
+    assert os.getxattr(copy / "photo49", "user.note") == b"kept"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
 from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
@@ -15,7 +16,7 @@ from swarmlet.cli.framework.command import Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import familiar_image, natural_key, short_id
 
@@ -85,8 +86,12 @@ def service() -> None:
 @click.pass_obj
 def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
     """List services"""
-    services = options.connect().find(pb.Service, *filters_of(filters), status=not quiet)
+    client = options.connect()
+    services = client.find(pb.Service, *filters_of(filters), status=not quiet)
     write_services(services, template=template, quiet=quiet)
+    has_schedules = any(found.job_status.HasField("next_run") for found in services)
+    if has_schedules and client.read(client.local.Info, pb.SwarmInfoRequest()).schedules_paused:
+        echo(f"WARNING: {SCHEDULES_PAUSED}", err=True)
 
 
 def write_services(services: Iterable[pb.Service], *, template: str | None, quiet: bool) -> None:

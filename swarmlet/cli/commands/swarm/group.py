@@ -410,6 +410,22 @@ def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_a
     recreate(client, found, with_registry_auth=with_registry_auth)
 
 
+@swarm.command("resume")
+@click.pass_obj
+def resume(options: GlobalOptions) -> None:
+    """Resume the schedules that "swarm restore" has paused
+
+    These are backups, scheduled jobs, updates of followed images, certificate orders and notifications.
+    Never resume a rehearsal: it would write to the repository of the real swarm, and run its jobs.
+    """
+    client = options.connect()
+    if not client.get(pb.Cluster).HasField("recovery"):
+        click.echo("Schedules are not paused.")
+        return
+    client.update(pb.Cluster, None, resume_schedules=True)
+    click.echo("Schedules resumed.")
+
+
 @swarm.command("leave")
 @BoolFlag.option("-f", "--force", help="Force this node to leave the swarm, ignoring warnings")
 @click.pass_obj

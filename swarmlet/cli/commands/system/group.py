@@ -6,7 +6,7 @@ import codecs
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,7 +15,7 @@ from swarmlet.cli.commands.daemon import state_dir_flag
 from swarmlet.cli.commands.on_host import on_named_host
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
-from swarmlet.cli.framework.flags import advertise_flag, template_flag
+from swarmlet.cli.framework.flags import advertise_flag, kernel_settings_flag, template_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.format_template import Fields, Template
 from swarmlet.cli.requests import warn
@@ -27,7 +27,20 @@ if TYPE_CHECKING:
 PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
 TRANSFER_SECONDS = 600.0
 """The timeout for a backup of any size over the local socket."""
+_FORMER_NODES = (
+    "Its former nodes reconnect by themselves if a manager has an address that they know;\n"
+    "otherwise they have to leave and join again"
+)
 
+passphrase_flag = click.option(
+    "--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})"
+)
+context_flag = click.option(
+    "--context",
+    metavar="string",
+    default="",
+    help="Name of the context for the new hosts, which replace its old ones (default: the first host's)",
+)
 
 _ELSEWHERE = {
     "df": Lazy("swarmlet.cli.commands.system.disk_usage", "df", "Show disk usage of every node"),
@@ -48,8 +61,8 @@ def system() -> None:
     """Manage this daemon"""
 
 
-@system.command("backup", usage="[OPTIONS] FILE")
-@click.option("--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})")
+@system.command("backup", usage="[OPTIONS] FILE|-")
+@passphrase_flag
 @BoolFlag.option("--unlock-key", help="Encrypt with the unlock key of the swarm instead of a passphrase")
 @BoolFlag.option("--insecure", help="Do not encrypt: anyone who reads the file can take over the swarm")
 @BoolFlag.option("-f", "--force", help="Overwrite an existing file")
@@ -63,29 +76,24 @@ def backup(
     force: bool,
 ) -> None:
     """Save the state of the swarm in a file; on a manager"""
+    from swarmlet.cli.output.files import check_output, is_stdout, output_file
     from swarmlet.node.backup import file_format
 
-    path = Path(args[0])
+    (name,) = args
     flags = {"--insecure": insecure, "--unlock-key": unlock_key, "--passphrase-file": passphrase_file}
     given = [flag for flag, value in flags.items() if value]
     if len(given) > 1:
         raise CliError(f"{' and '.join(given)} cannot be used together")
-    if path.exists() and not force:
-        raise CliError(f"{path} exists already; use --force to overwrite it")
-    passphrase = None if insecure or unlock_key else _passphrase(passphrase_file, is_new=True)
+    check_output(name, overwrite=force)
+    passphrase = None if insecure or unlock_key else read_passphrase(passphrase_file, is_new=True)
     client = options.connect()
     key = _present_unlock_key(client) if unlock_key else b""
     header, state, warnings = _fetch(client)
-    try:
-        file_format.write(
-            path, file_format.encode(header, state, passphrase, unlock_key=key), overwrite=force
-        )
-    except FileExistsError:
-        raise CliError(f"{path} exists already; use --force to overwrite it") from None
-    except OSError as error:
-        raise CliError(f"cannot write {path}: {error.strerror}") from None
+    with output_file(name, overwrite=force) as file:
+        file.write(file_format.encode(header, state, passphrase, unlock_key=key))
     warn(warnings, "WARNING: ")
-    click.echo(f"Saved swarm {header.cluster_id} at raft index {header.raft_index} in {path}.")
+    saved = f"Saved swarm {header.cluster_id} at raft index {header.raft_index}"
+    click.echo(f"{saved}." if is_stdout(name) else f"{saved} in {name}.", err=is_stdout(name))
 
 
 def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
@@ -107,47 +115,76 @@ def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
     return header, bytes(state), warnings
 
 
-@system.command("restore", usage="[OPTIONS] FILE")
+@system.command("restore", usage="[OPTIONS] FILE|- [USER@HOST]")
 @advertise_flag
-@click.option("--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})")
+@context_flag
+@kernel_settings_flag
+@passphrase_flag
 @click.option(
     "--unlock-key-file",
     metavar="file",
     help="File that holds the unlock key of a backup that needs one (default: prompt or standard input)",
 )
 @click.pass_obj
-def restore(
-    options: GlobalOptions,
-    args: tuple[str, ...],
-    advertise_addr: str | None,
-    passphrase_file: str | None,
-    unlock_key_file: str | None,
-) -> None:
-    """Make a swarm from a backup, with this node as its only manager"""
+def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Make a swarm from a backup, with this node as its only manager
+
+    With [user@]host[:port], it first installs Swarmlet there through ssh, and then makes the restored swarm
+    the current context. To restore volumes too, see "swarm restore".
+    """
+    from swarmlet.node.backup import file_format
+
+    if len(args) == 1 and (given["context"] or given["no_kernel_settings"]):
+        raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
+    header, state = _open_backup(args[0], given["passphrase_file"], given["unlock_key_file"])
+    first = pb.RestoreRequest(header=header, advertise_addr=given["advertise_addr"] or "")
+    if len(args) == 1:
+        client = options.of_one_node().connect()
+        response = client.once(
+            client.local.Restore, file_format.restore_requests(first, state), TRANSFER_SECONDS
+        )
+        click.echo(
+            f"Swarm {header.cluster_id} restored: current node ({response.node_id}) is now its manager.\n\n"
+            f"{_FORMER_NODES}:\n\n"
+            f"    swarmlet swarm join --token {response.worker_join_token} {response.join_address}\n"
+        )
+    else:
+        from swarmlet.cli.commands.context import select
+        from swarmlet.cli.provision.enroll import restore_swarm
+        from swarmlet.cli.provision.host import hosts_from
+
+        (host,) = hosts_from(args[1:])
+        host.check()
+        kernel_settings = not given["no_kernel_settings"]
+        _, name = restore_swarm(
+            options, host, first, state, name=given["context"], kernel_settings=kernel_settings
+        )
+        select(name)
+        click.echo(f"{_FORMER_NODES}.")
+    click.echo('To add hosts through ssh, run "swarmlet node add [--role manager] USER@HOST...".')
+
+
+def _open_backup(
+    name: str, passphrase_file: str | None, unlock_key_file: str | None
+) -> tuple[pb.BackupHeader, bytes]:
+    """Returns the file's header and its decrypted state."""
     from swarmlet.ca import unlockkey
     from swarmlet.cli.commands.swarm.lock import read_unlock_key
     from swarmlet.node.backup import file_format
 
-    path = Path(args[0])
+    if name == "-" and sys.stdin.isatty():
+        raise CliError("standard input is a terminal: name a file, or redirect")
     try:
-        sealed = file_format.read(path)
-        if sealed.needs_unlock_key:
-            state = sealed.open(unlock_key=unlockkey.from_text(read_unlock_key(unlock_key_file)))
-        else:
-            passphrase = _passphrase(passphrase_file, is_new=False) if sealed.is_encrypted else None
-            state = sealed.open(passphrase)
+        with click.open_file(name, "rb") as file:
+            sealed = file_format.decode(file.read(), "standard input" if name == "-" else name)
     except OSError as error:
-        raise CliError(f"cannot read {path}: {error.strerror}") from None
-    client = options.of_one_node().connect()
-    requests = file_format.restore_requests(sealed.header, state, advertise_addr or "")
-    response = client.once(client.local.Restore, requests, TRANSFER_SECONDS)
-    click.echo(
-        f"Swarm {sealed.header.cluster_id} restored: current node ({response.node_id}) is now its "
-        f"manager.\n\n"
-        "Its former nodes reconnect by themselves if a manager has an address that they know;\n"
-        "otherwise they have to leave and join again:\n\n"
-        f"    swarmlet swarm join --token {response.worker_join_token} {response.join_address}\n"
-    )
+        raise CliError(f"cannot read {name}: {error.strerror}") from None
+    if not sealed.needs_unlock_key:
+        passphrase = read_passphrase(passphrase_file, is_new=False) if sealed.is_encrypted else None
+        return sealed.header, sealed.open(passphrase)
+    if name == "-" and unlock_key_file is None:
+        raise CliError("the backup needs its unlock key: give it with --unlock-key-file")
+    return sealed.header, sealed.open(unlock_key=unlockkey.from_text(read_unlock_key(unlock_key_file)))
 
 
 _manager_unlock_key_flag = click.option(
@@ -219,7 +256,7 @@ def _present_unlock_key(client: Client) -> bytes:
     return unlockkey.from_text(key)
 
 
-def _passphrase(file: str | None, *, is_new: bool) -> str:
+def read_passphrase(file: str | None, *, is_new: bool) -> str:
     """Reads the passphrase from the file, the environment or the terminal; never empty."""
     if file:
         try:
@@ -270,6 +307,7 @@ def info(options: GlobalOptions, template: str | None) -> None:
                 Leader=response.leader_id,
                 FeatureLevel=response.feature_level,
                 Notifications=response.notifies,
+                SchedulesPaused=response.schedules_paused,
                 Cluster={"ID": response.cluster_id} if response.cluster_id else None,
                 Managers=len(response.managers),
                 RemoteManagers=[{"NodeID": m.node_id, "Addr": m.address} for m in response.managers],

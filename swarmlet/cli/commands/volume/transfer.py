@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -49,44 +47,21 @@ def node_flag(text: str) -> Flags:
 @click.pass_obj
 def export(options: GlobalOptions, args: tuple[str, ...], node: str, output: str | None) -> None:
     """Export a volume's files as a tar archive"""
-    if output is None and sys.stdout.isatty():
-        raise CliError("cowardly refusing to write an archive to a terminal: use --output, or redirect")
+    from swarmlet.cli.output.files import check_output, output_file
+
+    output = output or "-"
+    check_output(output, overwrite=True)
     client = options.connect()
     request = pb.ExportVolumeRequest(name=args[0], node=node)
     has_begun = is_done = False
     responses = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: not has_begun)
-    with _output(output) as file:
+    with output_file(output, overwrite=True) as file:
         for response in responses:
             has_begun, is_done = True, response.is_done
             warn(filter(None, [response.warning]), "WARNING: ")
             file.write(response.data)
         if not is_done:
             raise CliError("the export was interrupted: the archive is incomplete")
-
-
-@contextmanager
-def _output(name: str | None) -> Iterator[IO[bytes]]:
-    """A file gets its name only when it is complete, so that a failed export destroys no earlier one."""
-    import tempfile
-
-    if name is None or name == "-":
-        yield sys.stdout.buffer
-        return
-    path = Path(name)
-    try:
-        if path.exists() and not path.is_file():
-            with path.open("wb") as device:
-                yield device
-            return
-        with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-            # A second name, since the first one is removed in any case.
-            Path(f"{file.name}.done").hardlink_to(file.name)
-            Path(f"{file.name}.done").replace(path)
-    except OSError as error:
-        raise CliError(f"cannot write {name}: {error.strerror}") from None
 
 
 @click.command(

@@ -262,3 +262,15 @@ async def test_root_signs_names_that_are_not_public_and_again_after_its_rotation
     await leader.unroute("swarm-manager")
     await asyncio.sleep(100 * DAY)
     assert leader.state("shop.test").word == "valid"
+
+
+@virtually
+async def test_restored_swarm_orders_nothing_until_it_is_resumed(leader, authority):
+    await leader.change_cluster(lambda cluster: cluster.recovery.SetInParent())
+    await leader.route(SHOP)
+    await asyncio.sleep(DAY)
+    assert not authority.orders
+
+    await leader.change_cluster(lambda cluster: cluster.ClearField("recovery"))
+
+    await leader.valid(SHOP)

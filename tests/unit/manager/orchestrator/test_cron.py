@@ -242,3 +242,23 @@ def test_a_run_is_not_repeated_in_the_hour_that_comes_twice() -> None:
 
         assert runs(cluster) == ["00:30"]
         assert next_run(cluster) == "01:30:00"
+
+
+def test_a_restored_swarm_skips_its_runs_until_it_is_resumed() -> None:
+    def pause(tx: Transaction) -> None:
+        with tx.edit(tx.view.cluster()) as changed:
+            changed.recovery.SetInParent()
+
+    with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
+        cluster.commit(pause)
+        cluster.run(60 * 7)
+        assert cluster.service("job").job_status.skipped.endswith("03:10:00 UTC: schedules are paused")
+
+        def resume(tx: Transaction) -> None:
+            with tx.edit(tx.view.cluster()) as changed:
+                changed.ClearField("recovery")
+
+        cluster.commit(resume)
+        cluster.run(60 * 5)
+
+        assert runs(cluster) == ["03:15"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -124,30 +123,6 @@ def test_a_header_that_asks_for_an_absurd_key_is_refused(monkeypatch: pytest.Mon
 
     with pytest.raises(InvalidArgument, match="cannot read"):
         file_format.decode(content, "file")
-
-
-def test_a_file_is_written_for_its_owner_alone(tmp_path: Path) -> None:
-    path = tmp_path / "backup"
-
-    file_format.write(path, b"content", overwrite=False)
-
-    assert path.read_bytes() == b"content"
-    assert path.stat().st_mode & 0o777 == 0o600
-    assert list(tmp_path.iterdir()) == [path]
-
-
-def test_an_existing_file_is_only_replaced_when_asked_for(tmp_path: Path) -> None:
-    path = tmp_path / "backup"
-    path.write_bytes(b"older")
-
-    with pytest.raises(FileExistsError):
-        file_format.write(path, b"newer", overwrite=False)
-    assert path.read_bytes() == b"older"
-    assert list(tmp_path.iterdir()) == [path]
-    file_format.write(path, b"newer", overwrite=True)
-
-    assert path.read_bytes() == b"newer"
-    assert path.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize(
