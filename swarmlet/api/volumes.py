@@ -13,6 +13,7 @@ from swarmlet.api.ids import id_from
 LOCAL_DRIVERS = ("", "local")
 SHARED = 1
 """The replica whose claim also counts for all tasks that do not need a volume of their own."""
+NAME_LENGTH_MAX = 255
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 
 _NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
@@ -32,6 +33,18 @@ class VolumeKey(NamedTuple):
 
 def is_moving(claim: pb.VolumeClaim) -> bool:
     return pb.VOLUME_MOVE_STATE_NONE < claim.move.state < pb.VOLUME_MOVE_STATE_DONE
+
+
+def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
+    """The mark on the node's copy of the volume, if the node reports that copy as superseded."""
+    return next((mark for mark in node.description.volumes.superseded if mark.name == name), None)
+
+
+def describe_mark(mark: pb.VolumeMark) -> str:
+    """For example "superseded by the copy on worker2 at 2026-03-01 12:00 UTC"."""
+    by = f" by the copy on {mark.successor}" if mark.successor else ""
+    at = f" at {mark.since.ToDatetime():%Y-%m-%d %H:%M} UTC" if mark.HasField("since") else ""
+    return f"superseded{by}{at}"
 
 
 def is_local(driver: pb.Driver) -> bool:

@@ -120,6 +120,11 @@ def alone_transaction(
         _make_leader(own, address)
         _take_labels(own, view.nodes.find("hostname", hostname))
         writing.create(own)
+    for claim in view.volume_claims.find("moving", True):
+        # The move may have finished since. Repeating it would replace the target's newer data.
+        with writing.edit(claim) as failed:
+            failed.move.state, failed.move.id = pb.VOLUME_MOVE_STATE_FAILED, ""
+            failed.move.error = "the swarm was recovered from a state in which the move had not finished"
     transaction = pb.Transaction(operation_id=new_id(rng), changes=writing.changes)
     transaction.time.FromDatetime(now)
     return transaction

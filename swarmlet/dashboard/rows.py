@@ -16,7 +16,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import in_state_since
-from swarmlet.api.volumes import volume_names
+from swarmlet.api.volumes import describe_mark, volume_names
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.store.volumes import ignores_claims
 
@@ -49,6 +49,7 @@ def node_row(node: pb.Node) -> Row:
         "platform": f"{described.platform.os}/{described.platform.architecture}",
         "labels": dict(node.spec.labels),
         "volumes": list(described.volumes.names),
+        "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
         "overlays": described.engine.without_overlays,
     }
 
@@ -197,6 +198,7 @@ def claim_row(claim: pb.VolumeClaim) -> Row:
         "node": spec.node_id,
         "hostname": spec.hostname,
         "released": spec.released,
+        "supersedes": [pending.node_id for pending in claim.pending_marks if claim.has_data],
         "move": {
             "state": word_of(pb.VolumeMoveState, move.state),
             "to": move.target_node_id,

@@ -23,7 +23,8 @@ def volume_problems(
     holders: defaultdict[str, list[str]] = defaultdict(list)
     for node in nodes.values():
         for name in node["volumes"]:
-            holders[name].append(node["name"])
+            if name not in node["superseded"]:
+                holders[name].append(node["name"])
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
         for found in _problems(service, tasks, nodes, holders, claimed):

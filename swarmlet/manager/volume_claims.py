@@ -90,8 +90,8 @@ def _upkeep(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     if is_moving(claim):
         return None
     if spec.released:
-        # It only marks a copy that is not to be used.
-        return _remove(claim) if is_absent else None
+        # It keeps the next task from waiting for that copy, and from taking another one unasked.
+        return _remove(claim) if is_absent and not view.nodes.count("volume", spec.name) else None
     if node is None or node.status.state != pb.NODE_STATE_READY:
         namesakes = [
             other

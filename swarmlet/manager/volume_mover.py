@@ -2,6 +2,7 @@
 
 The claim names the source until the copy is verified and on the target's disk, and the target from then on.
 So whatever fails, tasks run on exactly one complete copy. A new leader copies again from the start.
+The source is marked as superseded before the claim moves, so no restored state can start a task on it.
 The data passes through the leader, because agents only open connections to managers.
 """
 
@@ -16,16 +17,17 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.resources.volume_calls import call_node
+from swarmlet.control.resources.volume_calls import call_node, complete_call
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.volumes import users_of, write_claim
+from swarmlet.store.volumes import can_mark, users_of, write_claim
 from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.task_set import TaskSet, first_of
 
@@ -69,21 +71,39 @@ class _Move:
         self._now = now
         self._state = pb.VOLUME_MOVE_STATE_STOPPING
         self._copied_bytes = 0
+        self._filled = claim.move.filled_volume
+        self._mark_id = id_from("volume-mark", claim.id, claim.move.operation_id)
 
     async def run(self) -> None:
         try:
-            for ended in await first_of(self._copy_when_unused(), self._report()):
+            for ended in await first_of(self._prepare_target(), self._report()):
                 ended.result()
             await self._store.update(self._finish)
             log.info("volume moved", volume=self._key.name, to=self._store.view.hostname(self._target))
+            if self._filled:
+                await self._discard(pb.VolumeCall(name=self._filled, remove=True))
         except SwarmletError as error:
             await self._give_up(error.message)
         except Exception as error:
             log.exception("a move failed", volume=self._key.name)
             await self._give_up(f"internal error ({type(error).__name__}); see the leader's log")
 
-    async def _copy_when_unused(self) -> None:
+    async def _prepare_target(self) -> None:
+        """Does everything that comes before the claim moves."""
+        view, name = self._store.view, self._key.name
         await self._stop_users()
+        mark = pb.VolumeMark(name=name, id=self._mark_id, successor=view.hostname(self._target))
+        if self._filled:
+            install = pb.VolumeInstall(filled=self._filled, kept_as=self._claim.move.kept_as, mark=mark)
+            await complete_call(view, self._agents, self._target, pb.VolumeCall(name=name, install=install))
+        else:
+            await self._copy()
+        source = view.nodes.get(self._source)
+        # Any other source gets its mark later, from `volume_marks`.
+        if self._source != self._target and source is not None and can_mark(source):
+            await complete_call(view, self._agents, self._source, pb.VolumeCall(name=name, mark=mark))
+
+    async def _copy(self) -> None:
         self._state = pb.VOLUME_MOVE_STATE_COPYING
         inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -99,6 +119,9 @@ class _Move:
             ]:
                 node = view.nodes.get(self._source)
                 if node is None or node.status.state == pb.NODE_STATE_DOWN:
+                    if self._filled and self._source != self._target:
+                        # Its data is not needed, and the orchestrator replaces its tasks.
+                        return
                     raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
                 await self._store.batch(
                     stop(task.id, self._now())
@@ -164,6 +187,7 @@ class _Move:
             raise FailedPrecondition("the target node was removed")
         with tx.edit(claim) as changed:
             changed.move.state, changed.move.copied_bytes = pb.VOLUME_MOVE_STATE_DONE, self._copied_bytes
+            del changed.voided_marks[:]
         write_claim(tx, self._key, node, has_data=True)
 
     def _current(self, tx: Transaction) -> pb.VolumeClaim:
@@ -185,6 +209,8 @@ class _Move:
             if claim is not None and (has_failed := self._is_mine(claim)):
                 with tx.edit(claim) as changed:
                     changed.move.state, changed.move.error = pb.VOLUME_MOVE_STATE_FAILED, reason
+                    if self._source != self._target:
+                        changed.voided_marks[:] = [self._mark_id]
 
         while True:
             try:
@@ -196,9 +222,11 @@ class _Move:
             return
         log.warning("volume not moved", volume=self._key.name, reason=reason)
         # Mostly there is nothing to remove. If the target is away, the next attempt replaces its copy.
+        await self._discard(pb.VolumeCall(name=self._key.name, move_id=self._claim.move.id, remove=True))
+
+    async def _discard(self, removal: pb.VolumeCall) -> None:
         with suppress(SwarmletError):
-            async for _ in self._call(self._target, pb.VolumeCall(remove=True)):
-                pass
+            await complete_call(self._store.view, self._agents, self._target, removal)
 
     def _call(
         self, node_id: str, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput] | None = None

@@ -53,6 +53,7 @@ from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.supervisor import Job, supervise
+from swarmlet.manager.volume_marks import reconcile_marks
 from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
@@ -429,6 +430,7 @@ class Manager:
             "session-balancer": lambda: keep_spread(self._movable_sessions, self._rng),
             "transport-switch": lambda: keep_on_transport(self.dispatcher, self.address),
             "volume-move": lambda: keep_moving(store, self._calls, now),
+            "volume-marks": lambda: reconcile_marks(store, self._calls),
             "notifications": lambda: keep_notifying(self._control, now),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),

@@ -131,7 +131,7 @@ class TaskController(Protocol):
         """Starts the task and returns when it runs and, if it has a health check, is healthy.
 
         Returns at once for a task that already runs. Raises TaskFailed when it
-        ends or turns unhealthy before that.
+        ends or turns unhealthy before that, and TaskRejected if one of its volumes is superseded.
         """
 
     async def wait(self) -> None:
@@ -213,7 +213,7 @@ class Runtime(Protocol):
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        """Inspects, exports, imports or removes a local volume. Raises SwarmletError."""
+        """Inspects, exports, imports, marks or removes a local volume. Raises SwarmletError."""
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes items that no task uses. Raises SwarmletError."""

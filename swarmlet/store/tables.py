@@ -294,6 +294,7 @@ class Tables:
                 "name": lambda c: [c.spec.name],
                 "node": lambda c: [c.spec.node_id],
                 "moving": lambda c: [True] if is_moving(c) else [],
+                "marks": lambda c: [True] if c.pending_marks or c.voided_marks else [],
             },
         )
         self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import VolumeKey, volume_keys
+from swarmlet.api.volumes import VolumeKey, reported_mark, volume_keys
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
 CLAIMS_MAX = 10_000
+PENDING_MARKS_MAX = 16
+"""Of one claim."""
 
 
 def is_pinned(view: Tables, placement: pb.Placement) -> bool:
@@ -61,8 +64,48 @@ def is_serving(view: Tables, task: pb.Task) -> bool:
     return is_running(task) and node is not None and node.status.state == pb.NODE_STATE_READY
 
 
+def can_mark(node: pb.Node) -> bool:
+    """Whether the node is up, and has a version that keeps marks."""
+    is_up = node.status.state == pb.NODE_STATE_READY
+    return is_up and node.description.feature_level >= VOLUME_SAFEGUARDS_LEVEL
+
+
+def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
+    """The reported and pending marks of the node's copy of the volume; none unless it is superseded."""
+    reported = reported_mark(node, name)
+    return ([] if reported is None else [reported]) + [
+        pending.mark
+        for claim in view.volume_claims.find("name", name)
+        for pending in (claim.pending_marks if claim.has_data else ())
+        if any(former.id == node.id for former in nodes_of_pending(view, pending))
+    ]
+
+
+def is_superseded(view: Tables, name: str, node: pb.Node) -> bool:
+    return bool(marks_of(view, name, node))
+
+
+def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Node]:
+    """The node that the mark is for, or the same host after it has joined again. Never a claimed node."""
+    node = view.nodes.get(pending.node_id)
+    nodes = [] if node is None else [node]
+    if node is None or node.status.state != pb.NODE_STATE_READY:
+        joined = node.created_at.ToNanoseconds() if node is not None else 0
+        nodes = [
+            other
+            for other in view.nodes.find("hostname", pending.hostname)
+            if other.status.state == pb.NODE_STATE_READY and other.created_at.ToNanoseconds() > joined
+        ] or nodes
+    specs = (claim.spec for claim in view.volume_claims.find("name", pending.mark.name))
+    claimed = {spec.node_id for spec in specs if not spec.released}
+    return [each for each in nodes if each.id not in claimed]
+
+
 def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool) -> None:
-    """Claims the volume for the node. Always writes, so that a concurrent change of the claim conflicts."""
+    """Claims the volume for the node; the copy that was claimed before is then superseded.
+
+    Always writes, so that a concurrent change of the claim conflicts.
+    """
     spec = pb.VolumeClaimSpec(
         name=key.name, replica=key.replica, node_id=node.id, hostname=tx.view.hostname(node.id)
     )
@@ -76,3 +119,23 @@ def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: boo
             # What that move left on its target may be used from now on.
             changed.ClearField("move")
         changed.spec.CopyFrom(spec)
+        del changed.pending_marks[:]
+        changed.pending_marks.extend(_pending_marks(tx, claim, spec)[-PENDING_MARKS_MAX:])
+
+
+def _pending_marks(
+    tx: Transaction, old: pb.VolumeClaim, new: pb.VolumeClaimSpec
+) -> list[pb.PendingVolumeMark]:
+    """The marks that are still to be set once the claim has the new spec."""
+    pending = list(old.pending_marks)
+    if old.has_data:
+        mark_id = id_from("volume-mark", old.id, str(old.version.index), str(old.updated_at.ToNanoseconds()))
+        mark = pb.VolumeMark(name=new.name, id=mark_id, successor=new.hostname)
+        pending.append(pb.PendingVolumeMark(node_id=old.spec.node_id, hostname=old.spec.hostname, mark=mark))
+
+    def is_new_host(each: pb.PendingVolumeMark) -> bool:
+        former = tx.view.nodes.get(each.node_id)
+        has_left = former is None or former.status.state != pb.NODE_STATE_READY
+        return each.node_id == new.node_id or (has_left and each.hostname == new.hostname)
+
+    return [each for each in pending if not is_new_host(each)]

@@ -48,19 +48,25 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
     await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
     async with visiting(browser, lab) as page:
         await page.click("shop_data", within="#main")
-        await shows(page, "shop_data worker1 db pinned \N{EN DASH}")
+        await shows(page, "shop_data worker1 db pinned current \N{EN DASH}")
         await page.click("Volumes", within="nav")
         await page.click("Measure sizes")
-        await shows(page, "shop_data worker1 db pinned 3.0 MiB", "spare manager1 nobody none 0")
+        await shows(
+            page, "shop_data worker1 db pinned current 3.0 MiB", "spare manager1 nobody none \N{EN DASH} 0"
+        )
         if AXE.exists():
             await page.run(AXE.read_text() + ";0")
             assert await in_all_looks(page, "volumes") == {}
             await page.show_as(width=1400)
         await page.click("worker1", within="table")
         await page.sees(" free of ")
-        await shows(page, "shop_data db pinned 3.0 MiB")
+        await shows(page, "shop_data db pinned current 3.0 MiB")
         await page.click("db", within="table[aria-label=Volumes]")
-        await shows(page, "shop_data worker1 db pinned 3.0 MiB")
+        await shows(page, "shop_data worker1 db pinned current 3.0 MiB")
 
         lab.swarmlet("volume", "move", "shop_data", "manager1")
-        await shows(page, "shop_data manager1 db pinned \N{EN DASH}", "shop_data worker1 nobody none 3.0 MiB")
+        await shows(
+            page,
+            "shop_data manager1 db pinned current \N{EN DASH}",
+            "shop_data worker1 nobody none superseded 3.0 MiB",
+        )

@@ -43,9 +43,10 @@ class Shop:
     def deploy(self):
         self.lab.swarmlet("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=STACK)
 
-    def copies(self, name="shop_data"):
-        """The claim of each node's copy."""
-        listed = self.lab.swarmlet("volume", "ls", "-f", f"name={name}", "--format", "{{.Node}}={{.Claim}}")
+    def copies(self, name="shop_data", column="Claim"):
+        """That column of each node's copy."""
+        template = "{{.Node}}={{." + column + "}}"
+        listed = self.lab.swarmlet("volume", "ls", "-f", f"name={name}", "--format", template)
         return dict(line.split("=") for line in listed.splitlines())
 
     def home(self):
@@ -67,6 +68,12 @@ class Shop:
         stored = self.lab.until(lambda: self.writer.query("select n from rows"), "the rows")
         assert acknowledged - set(map(int, stored.split())) == set()
         assert [task["Node"] for task in self.lab.tasks("shop_db")] == [node] == [self.home()]
+
+    def waits(self, text):
+        self.lab.until(
+            lambda: text in self.lab.swarmlet("service", "ps", "--no-trunc", "shop_db"), text, timeout=90
+        )
+        assert self.lab.tasks("shop_db") == []
 
     def run(self, *words, **options):
         """For commands whose input or output is not text."""
@@ -98,8 +105,7 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     lab, home = shop.lab, shop.home()
 
     def waits(why):
-        text = f"waits for {home}, which has its volume shop_data (the node is {why})"
-        lab.until(lambda: text in lab.swarmlet("service", "ps", "--no-trunc", "shop_db"), text)
+        shop.waits(f"waits for {home}, which has its volume shop_data (the node is {why})")
 
     lab.lab("kill", home)
     lab.use_live_manager()
@@ -124,6 +130,9 @@ def test_database_moves_and_its_old_copy_stays_until_it_is_removed(shop):
     assert f"swarmlet volume rm --node {source} shop_data" in output
     shop.assert_serves_all_rows_on(target)
     assert shop.copies() == {source: "", target: "pinned"}
+    assert shop.copies(column="Copy") == {source: "superseded", target: "current"}
+    refusal = lab.swarmlet("volume", "claim", "shop_data", source, fails=True)
+    assert f"superseded by the copy on {target} at 20" in refusal
     (found,) = json.loads(lab.swarmlet("volume", "inspect", "shop_data"))
     assert (found["Node"], found["Services"]) == (target, ["shop_db"]) and found["Size"] > 10**7
     assert "has a volume shop_data already" in lab.swarmlet("volume", "move", "shop_data", source, fails=True)
@@ -189,3 +198,47 @@ def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     shop.assert_serves_all_rows_on(target if victim == "leader" else source)
     volumes = ("exec", target, "--", "docker", "volume", "ls", "-q", "-f", "label=io.swarmlet.staging")
     lab.until(lambda: not lab.lab(*volumes).strip(), "no half copy")
+
+
+@pytest.mark.slow
+def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
+    lab, old, new = shop.lab, shop.home(), shop.free_node()
+    lab.swarmlet("volume", "move", "shop_data", new, timeout=300)
+    shop.assert_serves_all_rows_on(new)
+    lab.lab("kill", new)
+    lab.use_live_manager()
+    shop.waits("(the node is down)")
+
+    warning = lab.swarmlet("volume", "release", "shop_data", errors=True)
+
+    assert f"{old} (superseded by the copy on {new}" in warning
+    shop.waits("was superseded by the copy on")
+    lab.mend()
+    lab.swarmlet("volume", "claim", "shop_data", new)
+    shop.assert_serves_all_rows_on(new)
+
+
+@pytest.mark.slow
+def test_restored_swarm_does_not_start_the_database_on_the_copy_that_a_move_left(shop, tmp_path):
+    lab, old, new, backup = shop.lab, shop.home(), shop.free_node(), str(tmp_path / "swarm.backup")
+    lab.swarmlet("system", "backup", "--insecure", backup)
+    lab.swarmlet("volume", "move", "shop_data", new, timeout=300)
+    shop.assert_serves_all_rows_on(new)
+    for name in NODES:
+        lab.swarmlet("swarm", "leave", "--force", node=name)
+    lab.lab("kill", old)
+    lab.lab("start", old)
+
+    lab.swarmlet("system", "restore", backup, node=old)
+    lab.host = lab.status()[old]["host"]
+    join = lab.swarmlet("swarm", "join-token", "manager").split()
+    for name in (name for name in NODES if name != old):
+        lab.swarmlet("swarm", "join", *join[join.index("--token") :][:3], node=name)
+
+    shop.waits(f"its volume shop_data on {old} was superseded by the copy on {new}")
+    lab.swarmlet("volume", "claim", "shop_data", new)
+    shop.assert_serves_all_rows_on(new)
+
+    lab.swarmlet("volume", "claim", "--force", "shop_data", old)
+    lab.swarmlet("service", "restart", "shop_db", timeout=180)
+    assert [task["Node"] for task in lab.tasks("shop_db")] == [old]

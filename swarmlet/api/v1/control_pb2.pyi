@@ -1838,17 +1838,23 @@ class Volume(_message.Message):
     EXISTS_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_id: _builtins.str
     hostname: _builtins.str
     exists: _builtins.bool
     """As the node last reported; a volume can be claimed before it exists."""
+    is_current: _builtins.bool
+    """It is claimed, or all other copies are superseded; and it is not superseded itself."""
     @_builtins.property
     def claim(self) -> _objects_pb2.VolumeClaim: ...
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of those whose tasks use it or wait for it."""
 
+    @_builtins.property
+    def superseded(self) -> _objects_pb2.VolumeMark: ...
     def __init__(
         self,
         *,
@@ -1858,10 +1864,12 @@ class Volume(_message.Message):
         exists: _builtins.bool = ...,
         claim: _objects_pb2.VolumeClaim | None = ...,
         services: _abc.Iterable[_builtins.str] | None = ...,
+        superseded: _objects_pb2.VolumeMark | None = ...,
+        is_current: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "superseded", b"superseded"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "exists", b"exists", "hostname", b"hostname", "name", b"name", "node_id", b"node_id", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "exists", b"exists", "hostname", b"hostname", "is_current", b"is_current", "name", b"name", "node_id", b"node_id", "services", b"services", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1923,7 +1931,7 @@ class ClaimVolumeRequest(_message.Message):
     node: _builtins.str
     """A reference, as in GetNodeRequest."""
     force: _builtins.bool
-    """Also if the volume is claimed for another node, or only other nodes have it."""
+    """Also if the volume is claimed for another node, only other nodes have it, or this copy is superseded."""
     def __init__(
         self,
         *,

@@ -891,23 +891,59 @@ class VolumeInventory(_message.Message):
 
     NAMES_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def superseded(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeMark]: ...
     def __init__(
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
         is_complete: _builtins.bool = ...,
+        superseded: _abc.Iterable[Global___VolumeMark] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
+
+@_typing.final
+class VolumeMark(_message.Message):
+    """Says that another copy of a volume has superseded this one. The node stores it beside the data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    id: _builtins.str
+    successor: _builtins.str
+    """The hostname of the node that got the claim."""
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        id: _builtins.str = ...,
+        successor: _builtins.str = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "since", b"since", "successor", b"successor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeMark: _TypeAlias = VolumeMark  # noqa: Y015
 
 @_typing.final
 class Departure(_message.Message):
@@ -2630,6 +2666,8 @@ class VolumeMove(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    FILLED_VOLUME_FIELD_NUMBER: _builtins.int
+    KEPT_AS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Labels the copy on the target; another attempt after a failure keeps it, to replace that copy."""
     operation_id: _builtins.str
@@ -2640,6 +2678,10 @@ class VolumeMove(_message.Message):
     copied_bytes: _builtins.int
     error: _builtins.str
     is_cancelled: _builtins.bool
+    filled_volume: _builtins.str
+    """Nothing is copied: this volume on the target has the new data. From feature level 4 on."""
+    kept_as: _builtins.str
+    """With `filled_volume`: the volume that gets the data which the target had before, if it had any."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The volume's."""
@@ -2657,14 +2699,45 @@ class VolumeMove(_message.Message):
         error: _builtins.str = ...,
         is_cancelled: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        filled_volume: _builtins.str = ...,
+        kept_as: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_bytes", b"copied_bytes", "error", b"error", "id", b"id", "is_cancelled", b"is_cancelled", "labels", b"labels", "operation_id", b"operation_id", "size_bytes", b"size_bytes", "source_hostname", b"source_hostname", "state", b"state", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_bytes", b"copied_bytes", "error", b"error", "filled_volume", b"filled_volume", "id", b"id", "is_cancelled", b"is_cancelled", "kept_as", b"kept_as", "labels", b"labels", "operation_id", b"operation_id", "size_bytes", b"size_bytes", "source_hostname", b"source_hostname", "state", b"state", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeMove: _TypeAlias = VolumeMove  # noqa: Y015
+
+@_typing.final
+class PendingVolumeMark(_message.Message):
+    """A mark that a claim's former node has not reported yet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    """Finds the host if it joins again."""
+    @_builtins.property
+    def mark(self) -> Global___VolumeMark: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        mark: Global___VolumeMark | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "mark", b"mark", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PendingVolumeMark: _TypeAlias = PendingVolumeMark  # noqa: Y015
 
 @_typing.final
 class VolumeClaim(_message.Message):
@@ -2679,6 +2752,8 @@ class VolumeClaim(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     HAS_DATA_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
+    PENDING_MARKS_FIELD_NUMBER: _builtins.int
+    VOIDED_MARKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
@@ -2692,6 +2767,12 @@ class VolumeClaim(_message.Message):
     def spec(self) -> Global___VolumeClaimSpec: ...
     @_builtins.property
     def move(self) -> Global___VolumeMove: ...
+    @_builtins.property
+    def pending_marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingVolumeMark]: ...
+    @_builtins.property
+    def voided_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of marks to remove from the claimed copy: a user forced the claim, or the move failed."""
+
     def __init__(
         self,
         *,
@@ -2702,10 +2783,12 @@ class VolumeClaim(_message.Message):
         spec: Global___VolumeClaimSpec | None = ...,
         has_data: _builtins.bool = ...,
         move: Global___VolumeMove | None = ...,
+        pending_marks: _abc.Iterable[Global___PendingVolumeMark] | None = ...,
+        voided_marks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "move", b"move", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

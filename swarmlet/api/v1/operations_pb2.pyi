@@ -559,6 +559,9 @@ class VolumeCall(_message.Message):
     EXPORT_FIELD_NUMBER: _builtins.int
     RECEIVE_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    UNMARK_FIELD_NUMBER: _builtins.int
+    INSTALL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     move_id: _builtins.str
     """Set for the steps of a move: nothing may write to the volume, both sides answer with a checksum,
@@ -567,10 +570,18 @@ class VolumeCall(_message.Message):
     inspect: _builtins.bool
     export: _builtins.bool
     remove: _builtins.bool
+    unmark: _builtins.str
+    """The id of the mark to remove."""
     @_builtins.property
     def receive(self) -> Global___VolumeReceipt:
         """The archive comes as the call's input."""
 
+    @_builtins.property
+    def mark(self) -> _objects_pb2.VolumeMark:
+        """These three from feature level 4 on. Marking a volume that does not exist does nothing."""
+
+    @_builtins.property
+    def install(self) -> Global___VolumeInstall: ...
     def __init__(
         self,
         *,
@@ -580,16 +591,48 @@ class VolumeCall(_message.Message):
         export: _builtins.bool = ...,
         receive: Global___VolumeReceipt | None = ...,
         remove: _builtins.bool = ...,
+        mark: _objects_pb2.VolumeMark | None = ...,
+        unmark: _builtins.str = ...,
+        install: Global___VolumeInstall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "operation", b"operation", "receive", b"receive", "remove", b"remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "move_id", b"move_id", "name", b"name", "operation", b"operation", "receive", b"receive", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "move_id", b"move_id", "name", b"name", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove", "mark", "unmark", "install"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
 Global___VolumeCall: _TypeAlias = VolumeCall  # noqa: Y015
+
+@_typing.final
+class VolumeInstall(_message.Message):
+    """Gives a volume the data of another on the same node. Can be repeated."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILLED_FIELD_NUMBER: _builtins.int
+    KEPT_AS_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    filled: _builtins.str
+    kept_as: _builtins.str
+    """The volume that gets the former data, if there is any, and the mark for it."""
+    @_builtins.property
+    def mark(self) -> _objects_pb2.VolumeMark: ...
+    def __init__(
+        self,
+        *,
+        filled: _builtins.str = ...,
+        kept_as: _builtins.str = ...,
+        mark: _objects_pb2.VolumeMark | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filled", b"filled", "kept_as", b"kept_as", "mark", b"mark"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeInstall: _TypeAlias = VolumeInstall  # noqa: Y015
 
 @_typing.final
 class VolumeFacts(_message.Message):

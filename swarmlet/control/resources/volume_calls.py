@@ -36,6 +36,12 @@ async def call_node(
         raise FailedPrecondition(f"node {view.hostname(node_id)}: {error}") from error
 
 
+async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: pb.VolumeCall) -> None:
+    """Returns when the node has carried out a call without input or output. Raises FailedPrecondition."""
+    if not any([answer.is_done async for answer in call_node(view, agents, node_id, call)]):
+        raise FailedPrecondition(f"node {view.hostname(node_id)} did not confirm the change of {call.name}")
+
+
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
     """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
     copies = copies_of(view, key_of(name).name)
@@ -109,8 +115,7 @@ async def remove_volume(
         raise FailedPrecondition(f"volume {name} is in use by service {', '.join(busy)}")
     node = view.nodes.get(node_id)
     if node is not None and (not claims or name in node.description.volumes.names):
-        async for _ in call_node(view, agents, node_id, pb.VolumeCall(name=name, remove=True)):
-            pass
+        await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
 
     def forget(transaction: Transaction) -> None:
         for claim in claims:

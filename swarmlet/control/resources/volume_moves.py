@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.api.volumes import VolumeKey, is_moving
+from swarmlet.api.volumes import NAME_LENGTH_MAX, VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.volume_calls import call_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of, require_claims
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claim_of, claimed_keys, users_of, write_claim
+from swarmlet.store.volumes import (
+    can_mark,
+    claim_of,
+    claimed_keys,
+    is_superseded,
+    placement_of,
+    users_of,
+    write_claim,
+)
 from swarmlet.util.quantities import format_size
 
 SPARE_BYTES = 16 << 20
@@ -44,10 +54,7 @@ async def move_volume(
             if _check(view, key, find_node(view, target.id, own_id=own_id)).id != source.id:
                 raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
             write_claim(transaction, key, source, has_data=True)
-            claim = transaction.get(pb.VolumeClaim, key.claim_id)
-            assert claim is not None
-            with transaction.edit(claim) as changed:
-                changed.move.CopyFrom(move)
+            _store_move(transaction, key, move)
 
         await store.update(begin, operation_id=request.operation_id)
     users = [task for task in users_of(view, key) if is_desired(task)]
@@ -59,6 +66,47 @@ async def move_volume(
             f"its users start again only when volume {name} is moved there too" for name in sorted(others)
         ],
     )
+
+
+def begin_replacement(
+    transaction: Transaction, key: VolumeKey, node: pb.Node, *, filled: str, operation_id: str, now: datetime
+) -> None:
+    """Stores a move that gives the volume the data of the node's volume `filled`, and claims it there.
+
+    The present data is kept as superseded, also if it is on that node. Raises FailedPrecondition.
+    """
+    view, hostname = transaction.view, transaction.view.hostname(node.id)
+    require_feature("replacing a volume's data", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
+    check_not_moving(view, key.name)
+    if not can_mark(node):
+        raise FailedPrecondition(f"node {hostname} is down, or its version of Swarmlet is too old")
+    _check_target(view, key, node)
+    for task in filter(is_desired, users_of(view, key)):
+        if not node_matches(placement_of(view, task).constraints, node):
+            raise FailedPrecondition(
+                f"service {task.service_name} has constraints that {hostname} does not meet"
+            )
+    claim = claim_of(view, key)
+    if claim is None:
+        write_claim(transaction, key, node, has_data=False)
+    suffix = f".superseded-{now:%Y%m%d-%H%M%S}"
+    move = pb.VolumeMove(
+        id=operation_id,
+        operation_id=operation_id,
+        state=pb.VOLUME_MOVE_STATE_STOPPING,
+        source_hostname=hostname if claim is None else claim.spec.hostname,
+        target_node_id=node.id,
+        filled_volume=filled,
+        kept_as=key.name[: NAME_LENGTH_MAX - len(suffix)] + suffix,
+    )
+    _store_move(transaction, key, move)
+
+
+def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -> None:
+    claim = transaction.get(pb.VolumeClaim, key.claim_id)
+    assert claim is not None
+    with transaction.edit(claim) as changed:
+        changed.move.CopyFrom(move)
 
 
 def _stays(view: Tables, other: VolumeKey, moved: VolumeKey) -> bool:
@@ -87,12 +135,12 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
     for node in (source, target):
         if node.status.state != pb.NODE_STATE_READY:
             raise FailedPrecondition(f"node {view.hostname(node.id)} is down: a move needs both nodes")
-    if target.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
+    if is_superseded(view, key.name, source):
         raise FailedPrecondition(
-            f'node {hostname} takes no tasks: "swarmlet node update --availability active {hostname}"'
+            f"volume {key.name} on {view.hostname(source.id)} is superseded: first choose the copy to "
+            f'move with "swarmlet volume claim {key.name} NODE"'
         )
-    if any(copy.node_id == target.id and copy.HasField("claim") for copy in copies_of(view, key.name)):
-        raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
+    _check_target(view, key, target)
     users = {task.id for task in users_of(view, key)}
     for task in view.tasks.find("local_volume", key.name):
         service = view.services.get(task.service_id)
@@ -101,6 +149,17 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
         if reason := _objection(service, task, source, target, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     return source
+
+
+def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
+    hostname = view.hostname(target.id)
+    if target.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
+        raise FailedPrecondition(
+            f'node {hostname} takes no tasks: "swarmlet node update --availability active {hostname}"'
+        )
+    for copy in copies_of(view, key.name):
+        if copy.node_id == target.id and copy.HasField("claim") and copy.claim.id != key.claim_id:
+            raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
 
 
 def _objection(
@@ -131,11 +190,9 @@ def _objection(
 
 def _source(view: Tables, key: VolumeKey) -> pb.Node:
     claim = claim_of(view, key)
-    ids = (
-        [claim.spec.node_id]
-        if claim is not None
-        else [node.id for node in view.nodes.find("volume", key.name)]
-    )
+    holders = view.nodes.find("volume", key.name)
+    current = [node for node in holders if not is_superseded(view, key.name, node)] or holders
+    ids = [claim.spec.node_id] if claim is not None else [node.id for node in current]
     if len(ids) > 1:
         raise FailedPrecondition(
             f"volume {key.name} is on several nodes ({', '.join(sorted(map(view.hostname, ids)))}): choose "

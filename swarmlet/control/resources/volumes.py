@@ -9,7 +9,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.api.volumes import NAME, SHARED, VolumeKey, is_moving, local_mounts, volume_names
+from swarmlet.api.volumes import NAME, SHARED, VolumeKey, describe_mark, is_moving, local_mounts, volume_names
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_node
@@ -20,6 +20,8 @@ from swarmlet.store.volumes import (
     claim_of,
     is_pinned,
     is_serving,
+    is_superseded,
+    marks_of,
     placement_of,
     users_of,
     write_claim,
@@ -58,7 +60,12 @@ class Volumes(ControlBase):
                 f'"swarmlet service restart {name}"'
                 for name in sorted({task.service_name for task in elsewhere})
             ]
+            marks = marks_of(view, key.name, node)
             write_claim(transaction, key, node, has_data=True)
+            written = transaction.get(pb.VolumeClaim, key.claim_id)
+            if marks and written is not None:
+                with transaction.edit(written) as changed:
+                    changed.voided_marks[:] = [mark.id for mark in marks]
 
         index = await self._commit(request.operation_id, claim)
         return pb.ClaimVolumeResponse(index=index, warnings=warnings)
@@ -79,15 +86,30 @@ class Volumes(ControlBase):
                         f"volume {key.name} is in use by service {task.service_name}, which would claim it "
                         "again: scale that to 0 first, or update it with --pin-volumes=false"
                     )
-            warnings[:] = [
-                f"the data of volume {key.name} stays on {claim.spec.hostname}; "
-                "its next task may start on another node, without that data"
-            ]
+            warnings[:] = [_release_warning(view, claim)]
             with transaction.edit(claim) as changed:
                 changed.spec.released = True
 
         index = await self._commit(request.operation_id, release)
         return pb.ReleaseVolumeResponse(index=index, warnings=warnings)
+
+
+def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
+    name = claim.spec.name
+    stays = f"the data of volume {name} stays on {claim.spec.hostname}"
+    others = [copy for copy in copies_of(view, name) if copy.exists and not copy.HasField("claim")]
+    if not others:
+        return f"{stays}; its next task may start on another node, without that data"
+    shown = ", ".join(
+        f"{copy.hostname} ({describe_mark(copy.superseded)})"
+        if copy.HasField("superseded")
+        else copy.hostname
+        for copy in others[:_NAMES_MAX]
+    )
+    return (
+        f"{stays}. Another copy is on {shown}, so its pinned tasks wait until you choose a node with "
+        f'"swarmlet volume claim --force {name} NODE"; on a node without a copy they start without data'
+    )
 
 
 def copies_of(view: Tables, name: str) -> list[pb.Volume]:
@@ -100,6 +122,11 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
     for node in view.nodes.find("volume", name):
         copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
         copy.hostname, copy.exists = view.hostname(node.id), True
+        if marks := marks_of(view, name, node):
+            copy.superseded.CopyFrom(marks[0])
+    unmarked = [copy for copy in copies.values() if not copy.HasField("superseded")]
+    for copy in unmarked:
+        copy.is_current = copy.exists and (copy.HasField("claim") or len(unmarked) == 1 < len(copies))
     for task in view.tasks.find("local_volume", name):
         # A task without a node waits for the claimed one.
         places = [task.node_id] if task.node_id else claims
@@ -179,7 +206,14 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
             raise FailedPrecondition(f"volume {key.name} on {hostname} belongs to replica {other.replica}")
     if is_forced:
         return
-    if claim is not None and claim.spec.node_id != node.id:
+    if marks := marks_of(view, key.name, node):
+        raise FailedPrecondition(
+            f"volume {key.name} on {hostname} was {describe_mark(marks[0])}, and lacks what was written "
+            "since; with --force, tasks use this old data"
+        )
+    claimed = view.nodes.get(claim.spec.node_id) if claim is not None else None
+    is_outdated = claimed is not None and is_superseded(view, key.name, claimed)
+    if claim is not None and claim.spec.node_id != node.id and not is_outdated:
         raise FailedPrecondition(
             f'volume {key.name} is claimed for {claim.spec.hostname}: "swarmlet volume move" takes its data '
             f"along; with --force, tasks use what {hostname} has instead"

@@ -11,9 +11,21 @@ function copies() {
     if (!found.has(id)) found.set(id, { id, name, node, hostname, users: new Set() });
     return found.get(id);
   };
-  for (const node of all("node").values()) for (const name of node.volumes) copy(name, node.id, node.name).exists = true;
+  for (const node of all("node").values()) {
+    const marks = new Map(Object.entries(node.superseded));
+    for (const name of node.volumes) Object.assign(copy(name, node.id, node.name), { exists: true, superseded: marks.get(name) });
+  }
+  for (const claim of all("volume_claim").values()) {
+    for (const row of claim.supersedes.map((node) => found.get(`${node}/${claim.name}`))) if (row) row.superseded ??= "superseded";
+  }
   const claims = [...all("volume_claim").values()].filter((claim) => !claim.released);
   for (const claim of claims) copy(claim.name, claim.node, claim.hostname).claim = claim;
+  const byVolume = new Map();
+  for (const row of found.values()) byVolume.set(row.name, [...(byVolume.get(row.name) ?? []), row]);
+  for (const rows of byVolume.values()) {
+    const unmarked = rows.filter((row) => !row.superseded);
+    for (const row of unmarked) row.current = row.exists && (row.claim || (unmarked.length === 1 && rows.length > 1));
+  }
   for (const task of all("task").values()) {
     const service = task.volumes && isThere(task) && all("service").get(task.service);
     for (const name of service ? task.volumes : []) {
@@ -54,6 +66,11 @@ function Claim({ row }) {
   return html`<${State} is=${trouble ? "bad" : row.exists ? "ok" : "wait"}>${["pinned", ...notes].filter(Boolean).join(", ")}<//>`;
 }
 
+function Copy({ row }) {
+  if (row.superseded) return html`<span title=${row.superseded}><${State} is=${row.claim ? "bad" : "wait"}>superseded<//></span>`;
+  return row.current ? "current" : html`<span class="quiet">–</span>`;
+}
+
 const STEPS = { stopping: "stopping its tasks", copying: "copying", verifying: "verifying the copy" };
 
 function move({ claim }) {
@@ -70,6 +87,7 @@ function VolumeTable({ rows, without, empty }) {
     ["Node", (row) => (all("node").has(row.node) ? html`<a href=${href("nodes", row.node)}>${row.hostname}</a>` : row.hostname)],
     ["Used by", (row) => html`<${Services} rows=${[...row.users]} />`, "wide"],
     ["Claim", (row) => html`<${Claim} row=${row} />`],
+    ["Copy", (row) => html`<${Copy} row=${row} />`],
     ["Size", size, "n"],
   ];
   return html`<${Table} label="Volumes" rows=${rows} empty=${empty} below=${move} columns=${columns.filter(([title]) => title !== without)} />

@@ -17,6 +17,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL
 from swarmlet.api.routes.router import is_router, why_no_routes
+from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
 
@@ -176,6 +177,16 @@ def _version(task: pb.Task) -> Check | None:
     return check if task.one_off == pb.ONE_OFF_RUN else None
 
 
+def _current_volumes(task: pb.Task) -> Check | None:
+    """The node's copy of none of the task's volumes is superseded."""
+    names = {mount.source for mount in local_mounts(task.spec)}
+
+    def check(account: NodeInfo) -> Collection[str]:
+        return [mark.name for mark in account.node.description.volumes.superseded if mark.name in names]
+
+    return check if names else None
+
+
 def _resources(task: pb.Task) -> Check | None:
     """What the task reserves is not reserved by others."""
     reserved = task.spec.resources.reservations
@@ -236,6 +247,7 @@ FILTERS = (
     Filter("constraints", "scheduling constraints not satisfied on {}", _constraints),
     Filter("platform", "unsupported platform on {}", _platform),
     Filter("version", "Swarmlet is too old on {}", _version),
+    Filter("superseded", "superseded copy of a volume on {}", _current_volumes),
     # What depends on other tasks comes last: a node that could never run the task is reported as such.
     Filter("resources", "insufficient resources on {}", _resources),
     Filter("host_port", "host-mode port already in use on {}", _host_ports),

@@ -12,7 +12,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.volumes import SHARED, VolumeKey, is_moving
+from swarmlet.api.volumes import SHARED, VolumeKey, describe_mark, is_moving
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
@@ -21,6 +21,8 @@ from swarmlet.store.volumes import (
     claimable_keys,
     is_pinned,
     is_serving,
+    is_superseded,
+    marks_of,
     placement_of,
     users_of,
     write_claim,
@@ -90,6 +92,9 @@ class Bindings:
             raise _Undecided(f"waits while its volume {key.name} is moved to {target}")
         if claim is not None:
             node_id, hostname = claim.spec.node_id, claim.spec.hostname
+            node = self._view.nodes.get(node_id)
+            if node is not None and is_superseded(self._view, key.name, node):
+                raise _Undecided(_superseded(self._view, key, node))
         else:
             binding.is_new = True
             released = self._view.volume_claims.get(key.claim_id)
@@ -138,10 +143,19 @@ class Bindings:
             for node in holders
             if node.status.state == pb.NODE_STATE_READY or node.description.hostname not in up
         ]
+        old = [node for node in holders if is_superseded(view, key.name, node)]
+        holders = [node for node in holders if node not in old]
+        # Beside the claims of other replicas, a superseded copy is one that they left behind.
+        if old and not holders and (released_id or not self.taken_nodes(key)):
+            raise _Undecided(_superseded(view, key, min(old, key=lambda node: node.id)))
         constraints = task.spec.placement.constraints
         holders = [node for node in holders if node_matches(constraints, node)] or holders
-        replica = "" if key.replica == SHARED else f"--replica {key.replica} "
-        choose = f'choose its node with "swarmlet volume claim {replica}{key.name} NODE"'
+        choose = f'choose its node with "swarmlet volume claim {_arguments(key)} NODE"'
+        if holders and released_id:
+            raise _Undecided(
+                f"its volume {key.name} was released, and the copy on {_hostnames(holders)} may be older: "
+                + choose
+            )
         if len(holders) > 1:
             raise _Undecided(f"its volume {key.name} is on {_hostnames(holders)}: {choose}")
         unknown = [node for node in self._unknown if node_matches(constraints, node)]
@@ -171,6 +185,20 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
     for key in keys:
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
     return True
+
+
+def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
+    """Why a task does not start on the node's copy, and what the user can do."""
+    hostname, mark = view.hostname(node.id), marks_of(view, key.name, node)[0]
+    return (
+        f"its volume {key.name} on {hostname} was {describe_mark(mark)}: choose the current copy with "
+        f'"swarmlet volume claim {_arguments(key)} NODE", or accept the old data with '
+        f'"swarmlet volume claim --force {_arguments(key)} {hostname}"'
+    )
+
+
+def _arguments(key: VolumeKey) -> str:
+    return key.name if key.replica == SHARED else f"--replica {key.replica} {key.name}"
 
 
 def _hostnames(nodes: list[pb.Node]) -> str:

@@ -18,6 +18,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
 from swarmlet.api.volumes import is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.volume_files import read_mark
 
 NAMES_BYTES_MAX = 32 << 10
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
@@ -32,6 +33,8 @@ class Inventory:
         self._engine = engine
         self._current = pb.VolumeInventory()
         self._is_listed: asyncio.Event | None = None
+        self._changed: Callable[[], None] = lambda: None
+        self._listing = asyncio.Lock()
 
     async def current(self) -> pb.VolumeInventory:
         """Incomplete unless `follow` has listed the volumes."""
@@ -41,13 +44,24 @@ class Inventory:
             self._is_listed.set()
         return self._current
 
+    async def refresh(self) -> None:
+        """Lists the volumes again, also for changes without an engine event. Raises SwarmletError."""
+        async with self._listing:
+            listed = await self._engine.call_long(APIClient.volumes)
+            before = self._current
+            self._current = await asyncio.to_thread(_inventory, listed.get("Volumes") or [])
+        if self._is_listed is not None:
+            self._is_listed.set()
+        if self._current != before:
+            self._changed()
+
     async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
         """Lists the volumes again whenever one is made or removed, until it is cancelled.
 
         Also calls `changed` for configuration-only networks, which the description lists too.
         `connected` runs after the first listing of each connection to the engine.
         """
-        self._is_listed = asyncio.Event()
+        self._is_listed, self._changed = asyncio.Event(), changed
         while True:
             try:
                 events = self._engine.events({"type": ["volume", "network"], "event": ["create", "destroy"]})
@@ -57,11 +71,7 @@ class Inventory:
                             if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
                                 changed()
                         elif event is None or not ANONYMOUS.fullmatch(event["Actor"]["ID"]):
-                            listed = await self._engine.call_long(APIClient.volumes)
-                            before, self._current = self._current, _inventory(listed.get("Volumes") or [])
-                            self._is_listed.set()
-                            if self._current != before:
-                                changed()
+                            await self.refresh()
                         if event is None:
                             await connected()
             except SwarmletError as error:
@@ -70,17 +80,20 @@ class Inventory:
 
 
 def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
-    names = sorted(
-        volume["Name"]
+    """Blocks. Superseded copies come first, so that they are reported even if not all volumes are."""
+    found = [
+        (volume["Name"], read_mark(volume))
         for volume in volumes
         if not ANONYMOUS.fullmatch(volume["Name"])
         and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
-    )
+    ]
     inventory, size_bytes = pb.VolumeInventory(), 0
-    for name in names:
-        size_bytes += len(name) + 2
+    for name, mark in sorted(found, key=lambda each: (each[1] is None, each[0])):
+        size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
         if size_bytes > NAMES_BYTES_MAX:
             return inventory
         inventory.names.append(name)
+        if mark is not None:
+            inventory.superseded.append(mark)
     inventory.is_complete = True
     return inventory

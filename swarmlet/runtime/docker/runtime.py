@@ -24,6 +24,7 @@ from docker import APIClient
 from swarmlet.api import networks, pb
 from swarmlet.api.engineoptions import newer_options
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.api.volumes import volume_names
 from swarmlet.runtime.base import (
     Execution,
     LogRecord,
@@ -59,7 +60,7 @@ from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.docker.transfers import Transfers
-from swarmlet.runtime.docker.volumes import reconcile_volumes
+from swarmlet.runtime.docker.volumes import reconcile_volumes, reject_superseded
 from swarmlet.util.task_set import first_of, to_the_end
 
 T = TypeVar("T")
@@ -82,8 +83,8 @@ class DockerRuntime(Containers):
         super().__init__(url, owner=owner)
         self.hostname = hostname
         self.guests = StandaloneNetworks(self.engine, self.networks)
-        self._transfers = Transfers(self.engine, owner)
         self._inventory = Inventory(self.engine)
+        self._transfers = Transfers(self.engine, self._inventory, owner)
         self.recovery = NetworkRecovery(self)
         self.networks.offer_changed = self.recovery.check_engine
         self.balancer = ""
@@ -242,6 +243,8 @@ class DockerController(Controller):
         container.may_run = True
         try:
             if not container.is_running and not container.ended.is_set():
+                with _engine_errors(TaskFailed):
+                    await reject_superseded(self._runtime.engine, volume_names(self._task))
                 with _engine_errors(TaskFailed, "starting container failed: "):
                     await self._act(self._started(container))
         finally:

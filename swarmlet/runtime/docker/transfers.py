@@ -1,4 +1,4 @@
-"""Answers the leader's calls about one local volume: inspects, exports, imports or removes it.
+"""Answers the leader's calls about one local volume: inspects, exports, imports, marks or removes it.
 
 An import fills a volume without a name and renames its directory at the end, so a volume with the name
 is never half a copy.
@@ -19,8 +19,10 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
 from swarmlet.runtime import archives
+from swarmlet.runtime.docker import volume_files
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.util.task_set import to_the_end
 
 STAGING_LABEL = "io.swarmlet.staging"
@@ -33,8 +35,9 @@ _log = structlog.get_logger(__name__)
 
 
 class Transfers:
-    def __init__(self, engine: Engine, owner: str) -> None:
+    def __init__(self, engine: Engine, inventory: Inventory, owner: str) -> None:
         self._engine = engine
+        self._inventory = inventory
         self._owner = owner
         self._staging: set[str] = set()
         self._publishing = asyncio.Lock()
@@ -58,6 +61,9 @@ class Transfers:
                             yield step
                 case "remove":
                     await self._remove(call.name, call.move_id)
+                    yield pb.VolumeAnswer(is_done=True)
+                case "mark" | "unmark" | "install":
+                    await to_the_end(self._change_files(call))
                     yield pb.VolumeAnswer(is_done=True)
                 case _:
                     raise FailedPrecondition("the node's version of Swarmlet does not support this")
@@ -164,6 +170,39 @@ class Transfers:
             directory.mkdir()
             await archives.sync(target)
 
+    async def _change_files(self, call: pb.VolumeCall) -> None:
+        try:
+            async with self._publishing:
+                await (self._install(call) if call.HasField("install") else self._change_mark(call))
+        except OSError as error:
+            raise FailedPrecondition(f"cannot change volume {call.name}: {error}") from error
+        finally:
+            await self._inventory.refresh()
+
+    async def _change_mark(self, call: pb.VolumeCall) -> None:
+        volume = await self._engine.find(APIClient.inspect_volume, call.name)
+        if volume is None:
+            return
+        mark = await asyncio.to_thread(volume_files.read_mark, volume)
+        if call.HasField("mark") and mark is None:
+            await asyncio.to_thread(volume_files.write_mark, volume, call.mark)
+        elif call.HasField("unmark") and mark is not None and mark.id == call.unmark:
+            await asyncio.to_thread(volume_files.remove_mark, volume)
+
+    async def _install(self, call: pb.VolumeCall) -> None:
+        filled = await self._volume(call.install.filled)
+        for name in (call.name, call.install.filled):
+            if users := [c for c in await self._containers(name) if c["State"] not in _ENDED]:
+                raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
+        await archives.sync(volume_files.data_path(filled).parent)
+        # The engine answers with the volume that exists, if there is one.
+        volume, kept = await self._engine.call(APIClient.create_volume, call.name), None
+        if not volume_files.is_installed(filled, volume) and await asyncio.to_thread(
+            volume_files.has_entries, volume_files.data_path(volume)
+        ):
+            kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
+        await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
+
     async def _discard(self, name: str) -> None:
         try:
             await self._engine.call_unless_done(APIClient.remove_volume, name)
@@ -212,14 +251,7 @@ async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
 
 def _directory(volume: Json) -> Path:
     """Raises FailedPrecondition for a volume whose data the engine does not keep itself."""
-    if volume["Driver"] != "local":
-        raise FailedPrecondition(f"volume {volume['Name']} is of driver {volume['Driver']}, not a local one")
-    if options := volume.get("Options"):
-        kind = options.get("type") or "another file system"
-        raise FailedPrecondition(
-            f"volume {volume['Name']} only mounts data that is kept elsewhere (type {kind})"
-        )
-    directory = Path(volume["Mountpoint"])
+    directory = volume_files.data_path(volume)
     if not directory.is_dir():
         raise FailedPrecondition(f"the daemon cannot reach the engine's {directory}")
     return directory

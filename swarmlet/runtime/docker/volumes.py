@@ -1,18 +1,21 @@
-"""Checks that a task's named volumes have the options in its spec, and rejects the task otherwise.
+"""Rejects a task whose named volumes are superseded, or do not have the options in its spec.
 
 The engine creates a missing volume with a container, but uses an existing one whatever its options are.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 
 import structlog
 from docker import APIClient
 
+from swarmlet.api.volumes import describe_mark
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.volume_files import read_mark
 
 _LOCAL = "local"
 _log = structlog.get_logger(__name__)
@@ -39,6 +42,16 @@ async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
         is_only_a_mount = volume["Driver"] == _LOCAL and "device" in current
         if not (is_only_a_mount and await _remove(engine, name)):
             raise TaskRejected(_conflict(name, current, desired, is_only_a_mount=is_only_a_mount))
+
+
+async def reject_superseded(engine: Engine, names: Iterable[str]) -> None:
+    """Raises TaskRejected if one of these volumes is marked: the swarm's state may be older than the mark."""
+    for name in names:
+        volume = await engine.find(APIClient.inspect_volume, name)
+        if volume is not None and (mark := await asyncio.to_thread(read_mark, volume)) is not None:
+            raise TaskRejected(
+                f'volume {name} on this node was {describe_mark(mark)}: see "swarmlet volume ls"'
+            )
 
 
 async def _remove(engine: Engine, name: str) -> bool:

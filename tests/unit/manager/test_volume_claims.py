@@ -224,6 +224,56 @@ def test_released_volume_lets_its_task_start_elsewhere(cluster):
     assert claims(cluster) == {("data", 1): places(cluster)[0]}
 
 
+def supersede(cluster, name):
+    has(cluster, name, "data")
+    mark = pb.VolumeMark(name="data", id="m", successor="b")
+    change(cluster, node(cluster, name), lambda n: n.description.volumes.superseded.append(mark))
+
+
+def claim_for(cluster, name, *, released=False):
+    cluster.commit(lambda tx: write_claim(tx, VolumeKey("data"), node(cluster, name), has_data=True))
+    change(cluster, next(iter(cluster.view.volume_claims)), lambda c: setattr(c.spec, "released", released))
+
+
+@pytest.mark.parametrize("is_claimed", [True, False])
+def test_task_does_not_start_on_a_superseded_copy(cluster, is_claimed):
+    supersede(cluster, "a")
+    if is_claimed:
+        claim_for(cluster, "a")
+
+    start(cluster, a_user())
+
+    assert why(cluster).startswith("its volume data on a was superseded by the copy on b: ")
+
+
+def test_unclaimed_volume_is_claimed_where_it_is_not_superseded(cluster):
+    supersede(cluster, "a")
+    has(cluster, "b", "data")
+
+    start(cluster, a_user())
+
+    assert places(cluster) == ["b"]
+
+
+def test_service_that_ignores_claims_avoids_a_superseded_copy(cluster):
+    supersede(cluster, "a")
+
+    start(cluster, a_user(pin=False, replicas=4))
+
+    assert sorted(places(cluster)) == ["b", "b", "c", "c"]
+
+
+def test_released_volume_is_not_replaced_by_another_copy_even_when_its_node_is_removed(cluster):
+    has(cluster, "a", "data")
+    has(cluster, "b", "data")
+    claim_for(cluster, "b", released=True)
+    cluster.remove_node(node(cluster, "b"))
+
+    start(cluster, a_user())
+
+    assert why(cluster).startswith("its volume data was released, and the copy on a may be older: choose")
+
+
 def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
     has(cluster, "a", "data")
     start(cluster, a_user())

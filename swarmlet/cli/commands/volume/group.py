@@ -23,7 +23,14 @@ from swarmlet.cli.values import format_size
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
 
-_HEADERS = {"Name": "VOLUME NAME", "Node": "NODE", "Size": "SIZE", "Claim": "CLAIM", "Services": "SERVICES"}
+_HEADERS = {
+    "Name": "VOLUME NAME",
+    "Node": "NODE",
+    "Size": "SIZE",
+    "Claim": "CLAIM",
+    "Services": "SERVICES",
+    "Copy": "COPY",
+}
 
 _complete = names("volumes")
 
@@ -62,6 +69,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             "Size": format_size(sizes[key]) if (key := (each.node_id, each.name)) in sizes else "N/A",
             "Claim": _claim(each),
             "Services": ", ".join(sorted(each.services)),
+            "Copy": "superseded" if each.HasField("superseded") else "current" if each.is_current else "",
         }
         for each in volumes
     ]
@@ -111,6 +119,8 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
                 "Size": None if options.stale else sizes(client).get((each.node_id, name)),
                 "Services": sorted(each.services),
                 "Claim": to_docker(each.claim) if each.HasField("claim") else None,
+                "Current": each.is_current,
+                "Superseded": to_docker(each.superseded) if each.HasField("superseded") else None,
             }
             for each in listed
             if each.name == name
@@ -142,7 +152,9 @@ def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
 
 @volume.command("claim", usage="[OPTIONS] VOLUME NODE", completes=in_turn(_complete, names("nodes")))
 @replica_flag
-@BoolFlag.option("-f", "--force", help="Claim it although its data is, or is claimed, on another node")
+@BoolFlag.option(
+    "-f", "--force", help="Claim this copy even if it is superseded, empty, or another is claimed"
+)
 @click.pass_obj
 def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, force: bool) -> None:
     """Choose the node whose copy of a volume the services use"""
@@ -156,7 +168,10 @@ def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, fo
 @replica_flag
 @click.pass_obj
 def release(options: GlobalOptions, args: tuple[str, ...], replica: int | None) -> None:
-    """Let the tasks of a volume start on another node, without its data"""
+    """Let the tasks of a volume start on another node, without its data
+
+    If another node has a copy, pinned tasks wait until you choose a node with "volume claim".
+    """
     client = options.connect()
 
     def release_one(name: str) -> None:

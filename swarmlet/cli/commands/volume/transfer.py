@@ -128,8 +128,9 @@ def move(
 ) -> None:
     """Move a volume and its services to another node
 
-    Stops the tasks that use the volume, copies and verifies it, and starts them on NODE. The old copy stays
-    until you remove it with "volume rm --node". If anything fails, the tasks start again where they were.
+    Stops the tasks that use the volume, copies and verifies it, and starts them on NODE. The old copy is
+    marked as superseded, and stays until you remove it with "volume rm --node". If anything fails, the tasks
+    start again where they were.
     """
     from swarmlet.cli.output.screen import display_for
     from swarmlet.cli.wait.progress import wait_for_services
@@ -150,7 +151,7 @@ def move(
     display = display_for(quiet=given["quiet"])
     with may_be_left("volume ls"):
         try:
-            claim = _follow(client, begun.claim_id, request.operation_id, display)
+            claim = follow_move(client, begun.claim_id, request.operation_id, display)
         finally:
             display.close()
     old = claim.move.source_hostname
@@ -169,7 +170,7 @@ def move(
     wait_for_services(client, services, timeout=given["wait_timeout"], quiet=given["quiet"])
 
 
-def _follow(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:
+def follow_move(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:
     """Shows the move's progress; returns the claim once the move has ended."""
     from swarmlet.api.volumes import is_moving
 

@@ -1,0 +1,90 @@
+"""The files that a node keeps beside a local volume's data, such as the mark of a superseded copy.
+
+The engine has a directory for each volume, with the data in `_data`. Other files there are invisible to
+containers, outlive the daemon's state, and are removed with the volume. The functions that use them block.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+from google.protobuf import json_format
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.runtime.docker.api.engine import Json
+from swarmlet.util.files import replace_file, sync_directory
+
+_MARK = "swarmlet-superseded.json"
+_INSTALLING = "swarmlet-installing"
+
+
+def data_path(volume: Json) -> Path:
+    """Where the engine keeps the volume's data. Raises FailedPrecondition if it does not keep it itself."""
+    if volume["Driver"] != "local":
+        raise FailedPrecondition(f"volume {volume['Name']} is of driver {volume['Driver']}, not a local one")
+    if options := volume.get("Options"):
+        kind = options.get("type") or "another file system"
+        raise FailedPrecondition(
+            f"volume {volume['Name']} only mounts data that is kept elsewhere (type {kind})"
+        )
+    return Path(volume["Mountpoint"])
+
+
+def read_mark(volume: Json) -> pb.VolumeMark | None:
+    """The volume's mark; None if it has none, or if the daemon may not read the engine's files."""
+    if volume["Driver"] != "local" or not volume.get("Mountpoint"):
+        return None
+    try:
+        text = Path(volume["Mountpoint"]).with_name(_MARK).read_bytes()
+    except OSError:
+        return None
+    try:
+        mark = json_format.Parse(text, pb.VolumeMark(), ignore_unknown_fields=True)
+    except (json_format.ParseError, ValueError):
+        mark = pb.VolumeMark(id="unreadable")
+    mark.name = volume["Name"]
+    return mark
+
+
+def write_mark(volume: Json, mark: pb.VolumeMark) -> None:
+    """Stores the mark with the present time. Raises OSError."""
+    dated = pb.VolumeMark(id=mark.id, successor=mark.successor)
+    dated.since.FromDatetime(datetime.now(UTC))
+    replace_file(Path(volume["Mountpoint"]).with_name(_MARK), [json_format.MessageToJson(dated).encode()])
+
+
+def remove_mark(volume: Json) -> None:
+    """Raises OSError."""
+    path = Path(volume["Mountpoint"]).with_name(_MARK)
+    path.unlink(missing_ok=True)
+    sync_directory(path.parent)
+
+
+def has_entries(directory: Path) -> bool:
+    return directory.is_dir() and any(directory.iterdir())
+
+
+def is_installed(filled: Json, volume: Json) -> bool:
+    """Whether `install` has already given the data of `filled` to `volume`."""
+    note, target = data_path(filled).with_name(_INSTALLING), data_path(volume)
+    return note.exists() and target.exists() and note.read_text() == str(target.stat().st_ino)
+
+
+def install(filled: Json, volume: Json, kept: Json | None, mark: pb.VolumeMark) -> None:
+    """Gives the data of `filled` to `volume`, and its former data to `kept`. Raises OSError.
+
+    Can be repeated after an interruption at any point. Until then `volume` is marked, so no task uses it.
+    """
+    source, target = data_path(filled), data_path(volume)
+    if not is_installed(filled, volume):
+        replace_file(source.with_name(_INSTALLING), [str(source.stat().st_ino).encode()])
+        write_mark(volume, mark)
+        if kept is not None:
+            write_mark(kept, mark)
+            target.rename(data_path(kept))
+            sync_directory(data_path(kept).parent)
+        source.rename(target)
+    source.mkdir(exist_ok=True)
+    remove_mark(volume)

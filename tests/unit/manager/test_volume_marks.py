@@ -1,0 +1,145 @@
+"""The copy that a claim leaves is marked as superseded on its node, whenever that can be reached."""
+
+import asyncio
+import random
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.volumes import VolumeKey, is_moving, reported_mark
+from swarmlet.control.bootstrap import alone_transaction
+from swarmlet.control.resources.volume_moves import begin_replacement
+from swarmlet.manager.volume_marks import reconcile_marks
+from swarmlet.manager.volume_mover import keep_moving
+from tests.builders import NOW, a_cluster
+from tests.unit.control.fakes import make_desk
+from tests.unit.control.volumes import a_host
+
+
+def a_new_host(name, **fields):
+    node = a_host(name, "data")
+    node.description.feature_level = VOLUME_SAFEGUARDS_LEVEL
+    node.MergeFrom(pb.Node(**fields))
+    return node
+
+
+class Swarm:
+    """Nodes a and b have the volume, and report their marks."""
+
+    def __init__(self):
+        self.desk = make_desk(
+            a_cluster(feature_level=VOLUME_SAFEGUARDS_LEVEL), a_new_host("a"), a_new_host("b")
+        )
+        self.store, self.view = self.desk.store, self.desk.store.view
+        self.calls = []
+
+    async def call(self, node_id, request, inputs=None, *, seconds):
+        call = request.volume
+        self.calls.append((node_id, call.WhichOneof("operation"), self.claim.spec.node_id))
+        if call.HasField("mark"):
+            await self.edit(node_id, lambda node: node.description.volumes.superseded.append(call.mark))
+        elif call.HasField("unmark"):
+            await self.edit(node_id, lambda node: node.description.volumes.ClearField("superseded"))
+        yield pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))
+
+    async def edit(self, node_id, change):
+        def write(tx):
+            with tx.edit(tx.get(pb.Node, node_id)) as changed:
+                change(changed)
+
+        await self.store.update(write)
+
+    async def set_state(self, node_id, state):
+        await self.edit(node_id, lambda node: setattr(node.status, "state", state))
+
+    async def claim_for(self, node, *, force=False):
+        await self.desk.control.claim_volume(pb.ClaimVolumeRequest(name="data", node=node, force=force))
+
+    async def replace_on(self, node_id):
+        node = self.view.nodes.get(node_id)
+        await self.store.update(
+            lambda tx: begin_replacement(tx, VolumeKey("data"), node, filled="new", operation_id="r", now=NOW)
+        )
+
+    @property
+    def claim(self):
+        return self.view.volume_claims.get(VolumeKey("data").claim_id)
+
+    def marked(self):
+        return [node.id for node in self.view.nodes if reported_mark(node, "data")]
+
+    async def until(self, is_so):
+        with self.store.watching(lambda change: True) as watcher:
+            async with asyncio.timeout(10):
+                while not is_so():
+                    await watcher.next()
+
+
+@pytest.fixture
+async def swarm():
+    swarm = Swarm()
+    await swarm.claim_for("a")
+    jobs = asyncio.gather(reconcile_marks(swarm.store, swarm), keep_moving(swarm.store, swarm, lambda: NOW))
+    yield swarm
+    jobs.cancel()
+    await asyncio.gather(jobs, return_exceptions=True)
+
+
+async def test_superseded_copy_is_claimed_only_by_force_which_moves_the_mark(swarm):
+    await swarm.claim_for("b", force=True)
+    await swarm.until(lambda: swarm.marked() == ["a"])
+
+    with pytest.raises(FailedPrecondition, match="data on a was superseded by the copy on b"):
+        await swarm.claim_for("a")
+    await swarm.claim_for("a", force=True)
+
+    await swarm.until(lambda: swarm.marked() == ["b"] and not swarm.claim.pending_marks)
+
+
+@pytest.mark.parametrize("returns_as", ["a", "a-again"])
+async def test_copy_of_a_lost_node_is_marked_when_the_host_returns(swarm, returns_as):
+    await swarm.set_state("a", pb.NODE_STATE_DOWN)
+    await swarm.claim_for("b", force=True)
+    volumes = (await swarm.desk.control.list_volumes(pb.ListVolumesRequest())).volumes
+    assert [(v.HasField("superseded"), v.is_current) for v in volumes] == [(True, False), (False, True)]
+
+    if returns_as == "a":
+        await swarm.set_state("a", pb.NODE_STATE_READY)
+    else:
+        await swarm.store.update(lambda tx: tx.delete(pb.Node, "a"))
+        await swarm.store.update(lambda tx: tx.create(a_new_host("a", id=returns_as)))
+
+    await swarm.until(lambda: swarm.marked() == [returns_as] and not swarm.claim.pending_marks)
+
+
+async def test_release_names_the_other_copy(swarm):
+    await swarm.claim_for("b", force=True)
+
+    released = await swarm.desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+
+    assert "Another copy is on a (superseded by the copy on b)" in released.warnings[0]
+
+
+@pytest.mark.parametrize(("target", "marks"), [("b", [("a", "mark", "a")]), ("a", [])])
+async def test_replacement_marks_the_source_before_the_claim_moves(swarm, target, marks):
+    await swarm.replace_on(target)
+
+    await swarm.until(lambda: not is_moving(swarm.claim))
+
+    assert (swarm.claim.move.state, swarm.claim.spec.node_id) == (pb.VOLUME_MOVE_STATE_DONE, target)
+    assert swarm.calls[: 1 + len(marks)] == [(target, "install", "a"), *marks]
+    assert len(swarm.marked()) == len(marks)
+
+
+async def test_move_in_a_recovered_state_is_not_repeated():
+    swarm = Swarm()
+    await swarm.replace_on("b")
+
+    recovery = alone_transaction(
+        swarm.view, node_id="a", address="a:1", hostname="a", now=NOW, rng=random.Random(1)
+    )
+
+    (move,) = (c.object.volume_claim.move for c in recovery.changes if c.object.HasField("volume_claim"))
+    assert (move.state, move.id) == (pb.VOLUME_MOVE_STATE_FAILED, "")
