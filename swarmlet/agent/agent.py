@@ -28,6 +28,7 @@ from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.network.reachability import Probe, Reachability
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.grpc_streams import raise_if_cancelled
@@ -70,14 +71,16 @@ class Agent:
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
+        probe_nodes: Probe | None = None,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
         `on_session` is called with the node object and the managers whenever they change. `tls_info` returns
         what to report of the node's certificate, `guests` the containers on the cluster's networks that do
         not belong to a task; `describe_network` adds the rest of the network's part to a description. Call
-        `describe_again` when any of them changes. Without `tables` the endpoint table is not saved. The
-        caller closes `runtime`, `link` and `network`.
+        `describe_again` when any of them changes. Without `tables` the endpoint table is not saved, and
+        without `probe_nodes` only the leader takes tasks out of it. The caller closes `runtime`, `link` and
+        `network`.
         """
         self._node_id = node_id
         self._runtime = runtime
@@ -107,7 +110,10 @@ class Agent:
         self._description = pb.NodeDescription()
         self._describe_again = asyncio.Event()
         self._tables = self._tables_to_load = tables
-        self._table: EndpointTable | None = None
+        self._assigned: EndpointTable | None = None
+        """The newest table from a leader."""
+        self._reachability = Reachability(node_id)
+        self._probe_nodes = probe_nodes
         self._table_changed = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
         self._period_seconds = 0.0
@@ -126,18 +132,23 @@ class Agent:
         """
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
-        remembering = asyncio.create_task(self._keep_remembered())
-        measuring: asyncio.Task[None] | None = None
+        background = TaskSet()
+        background.begin(self._keep_remembered())
         try:
             await self._start_worker()
-            measuring = asyncio.create_task(self._history.run())
+            background.begin(self._history.run())
+            if self._probe_nodes is not None:
+                probing = self._reachability.run(
+                    self._probe_nodes, lambda: self.cut_off_seconds, self._reroute
+                )
+                background.begin(probing)
             await self._keep_session()
         except NotFound as error:
             log.error("this node is no longer part of the swarm, stopping its agent", reason=str(error))
             raise
         finally:
             self._running = None
-            await cancel(remembering, measuring)
+            await background.cancel()
             await self._readiness.close()
             await self._worker.stop()
 
@@ -150,6 +161,11 @@ class Agent:
     def cut_off_seconds(self) -> float:
         """For how long there has been no session; 0 while there is one."""
         return 0.0 if self.cut_off_since is None else asyncio.get_running_loop().time() - self.cut_off_since
+
+    @property
+    def unreachable_nodes(self) -> frozenset[str]:
+        """The ids of the nodes whose tasks this one avoids, although no leader has marked them as down."""
+        return self._reachability.unreachable
 
     @property
     def is_idle(self) -> bool:
@@ -235,7 +251,7 @@ class Agent:
                 if self.is_connected:
                     backoff.reset()
                     self.cut_off_since = asyncio.get_running_loop().time()
-            if self._table is None and not redirected:
+            if self._assigned is None and not redirected:
                 await self._take_up_remembered()
             if not redirected:
                 await asyncio.sleep(backoff.next_seconds() * self._rng.uniform(0.5, 1.0))
@@ -296,8 +312,8 @@ class Agent:
                     case "assignments":
                         parts.MergeFrom(message.assignments)
                         assignments, parts = parts, pb.Assignments()
-                        table = self._table = self._worker.apply(assignments)
-                        self._worker.routers.take(assignments, table)
+                        table = self._assigned = self._worker.apply(assignments)
+                        self._worker.routers.take(assignments, self._reachability.update(table))
                         self._table_changed.set()
                         confirming.begin(self._take_up(session, table, assignments.version))
                     case "confirmation":
@@ -332,10 +348,11 @@ class Agent:
 
     async def _remember(self, tables: TableMemory) -> None:
         self._table_changed.clear()
-        if self._table is None:
+        table = self._reachability.table
+        if table is None:
             return
         # To the end: it must not overtake the next daemon's first save.
-        await to_the_end(asyncio.to_thread(tables.save, self._table))
+        await to_the_end(asyncio.to_thread(tables.save, table))
 
     async def _take_up_remembered(self) -> None:
         """Without a manager, applies the endpoint table that an earlier daemon saved."""
@@ -345,9 +362,16 @@ class Agent:
             return
         log.info("no manager answers, using the last known published ports and networks")
         try:
-            await self._network.apply(table)
+            await self._network.apply(self._reachability.restore(table))
         except (SwarmletError, OSError) as error:
             log.warning("cannot apply the last known endpoint table", error=str(error))
+
+    async def _reroute(self, table: EndpointTable) -> None:
+        """Applies a table in which other nodes are unreachable than in the one before."""
+        self._worker.routers.reroute(table)
+        self._table_changed.set()
+        # The network repeats by itself what the kernel refuses.
+        await self._apply_newest()
 
     async def _take_up(self, session: LinkSession, table: EndpointTable, version: int) -> None:
         """Applies a table, if need be in several attempts, and then confirms its version to the manager.
@@ -355,9 +379,9 @@ class Agent:
         Gives up when there is a newer one, whose confirmation covers both.
         """
         try:
-            while not await self._is_taken_up(table, version):
+            while not await self._apply_newest():
                 await asyncio.sleep(TAKE_UP_AGAIN_SECONDS)
-                if self._table is not table:
+                if self._assigned is not table:
                     return
             await self._worker.routers.drained()
             await session.send(pb.AgentMessage(applied=pb.AssignmentsApplied(version=version)))
@@ -366,11 +390,12 @@ class Agent:
         except Exception:
             log.exception("cannot apply the endpoint table", version=version)
 
-    async def _is_taken_up(self, table: EndpointTable, version: int) -> bool:
+    async def _apply_newest(self) -> bool:
+        """Applies the newest table to the node's networks. Returns whether that has succeeded."""
         try:
-            await self._network.apply(table)
+            await self._network.apply(self._reachability.table or EndpointTable())
         except (SwarmletError, OSError) as error:
-            log.debug("cannot apply the endpoint table yet", version=version, error=str(error))
+            log.debug("cannot apply the endpoint table yet", error=str(error))
             return False
         return True
 

@@ -23,10 +23,11 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
+from swarmlet.network.diagnostics.probes import ECHO_BYTES_MIN, echo, echo_socket
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
-from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
+from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, probe_published
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
@@ -279,6 +280,25 @@ class KernelDataplane:
         report.errors.extend(self.errors() if self._reconciler.table is not None else [UNTOLD])
         report.MergeFrom(ports)
         return report
+
+    async def ping(self, table: EndpointTable, node_ids: Sequence[str]) -> dict[str, bool]:
+        """Returns whether each node answers on the ingress network, for those that it can be asked there.
+
+        That is the way which traffic takes, so no firewall needs another rule. Raises OSError.
+        """
+        namespace = self._ports.namespace
+        if namespace is None:
+            return {}
+        requests = {
+            node_id: (place.address.ip, ECHO_BYTES_MIN)
+            for node_id in node_ids
+            if (place := own_place(table, node_id)) is not None
+        }
+        with await namespace.run(echo_socket) as sock:
+            responses = await echo(sock, list(requests.values()), self._rng)
+        return {
+            n: each in responses.answered for n, each in requests.items() if each not in responses.refused
+        }
 
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""

@@ -24,8 +24,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
+from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.proxy.task_ports import TaskPorts
+from swarmlet.network.reachability import task_ports
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
@@ -206,6 +208,15 @@ class NodeNetwork:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._standalone_networks.offer(table.networks)
         await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
+
+    async def silent_nodes(self, table: EndpointTable, node_ids: Sequence[str]) -> list[str]:
+        """Implements `reachability.Probe`: on the ingress network where possible, else at a task's port."""
+        answers = {} if self._plane is None else await self._plane.ping(table, node_ids)
+        if others := set(node_ids) - answers.keys():
+            ports = task_ports(table, others)
+            connections = (listens_or_refuses(each.address, each.port) for each in ports.values())
+            answers.update(zip(ports, await asyncio.gather(*connections), strict=True))
+        return [node_id for node_id, has_answered in answers.items() if not has_answered]
 
     async def guests(self) -> Sequence[pb.Guest]:
         """The containers on the cluster's networks here that do not belong to a task."""

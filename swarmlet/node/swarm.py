@@ -134,6 +134,7 @@ class SwarmNode:
             tls_info=lambda: self.identity.tls_info(),
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
+            probe_nodes=self.network.silent_nodes,
             now=now,
             rng=rng,
         )
@@ -192,6 +193,11 @@ class SwarmNode:
         self.network.tell(response)
         if self.agent.why_not_ready:
             response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
+        if count := len(self.agent.unreachable_nodes):
+            response.warnings.append(
+                f"This node cannot reach {count} other node{'s' if count > 1 else ''}, and sends requests "
+                "to the remaining tasks of each service."
+            )
         if self.manager is not None:
             response.control_available = True
             response.warnings.extend(self.manager.warnings)

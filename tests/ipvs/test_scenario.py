@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv4Interface
 import pytest
 
 from swarmlet.network.balancer.factory import choose_balancer
+from swarmlet.network.diagnostics.probes import ECHO_BYTES_MIN, echo, echo_socket
 from swarmlet.network.ingress import nftables
 from swarmlet.network.ingress.ipvs import IPVS
 from swarmlet.network.ingress.isolation import TargetPort, ingress_filter
@@ -117,6 +118,15 @@ async def test_a_task_is_replaced_under_load_and_keeps_its_connections_while_it_
         assert again(held)[0] == "red"
         assert built.client.send_request(requested, PORT) == ("green", str(built.nodes["one"].address.ip))
         assert built.client.send_request(requested, PRESERVING) == ("green", built.client.host.address)
+
+
+async def test_a_node_answers_the_probe_of_one_that_has_no_leader(built: Mesh) -> None:
+    there, nobody = ((ip, ECHO_BYTES_MIN) for ip in (built.nodes["two"].address.ip, IPv4Address(VIP)))
+
+    with await built.nodes["one"].ingress.namespace.run(echo_socket) as sock:
+        responses = await echo(sock, [there, nobody], random.Random())
+
+    assert (list(responses.answered), responses.refused) == ([there], {})
 
 
 async def test_connections_to_a_task_that_is_gone_are_reset(built: Mesh) -> None:

@@ -88,6 +88,22 @@ def traefik_config(
     return TraefikConfig(_dump(config), marker, frozenset(draining))
 
 
+def credentials_in(text: bytes) -> tuple[dict[str, pb.KeyPair], str]:
+    """Returns the certificates and the thumbprint that a configuration was made with.
+
+    Raises ValueError or LookupError if `traefik_config` has not made it.
+    """
+    config = json.loads(text)
+    certificates = {
+        files["certFile"]: pb.KeyPair(chain_pem=files["certFile"], key_pem=files["keyFile"].encode())
+        for files in config["tls"].get("certificates", ())
+    }
+    middleware = config["http"]["middlewares"].get("thumbprint")
+    return certificates, middleware["headers"]["customRequestHeaders"][
+        THUMBPRINT_HEADER
+    ] if middleware else ""
+
+
 def _tasks(
     service: pb.ServiceEndpoints, state: pb.EndpointState.ValueType, ingress_id: str
 ) -> Iterator[tuple[pb.TaskEndpoint, str]]:

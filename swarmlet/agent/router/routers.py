@@ -10,11 +10,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import structlog
 
-from swarmlet.agent.router.config import TraefikConfig, traefik_config
+from swarmlet.agent.router.config import TraefikConfig, credentials_in, traefik_config
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.api.routes.router import is_router
@@ -46,7 +47,7 @@ class _Router:
     written: str = ""
     """The marker of the configuration in its file."""
     applied: int = 0
-    """The newest version of the assignments that it serves by."""
+    """The newest version of the table that it serves by."""
     instance: Instance | None = None
     """None until it may have clients."""
 
@@ -57,7 +58,9 @@ class Routers:
         self._certificates: dict[str, pb.KeyPair] = {}
         self._thumbprint = ""
         self._version = 0
-        """Counts the assignments. While it is 0, an adopted router keeps the configuration that it has."""
+        """Counts the tables. While it is 0, an adopted router keeps the configuration that it has."""
+        self._has_credentials = False
+        """Whether the certificates and the thumbprint are known: from assignments, or a router's file."""
         self._routers: set[_Router] = set()
         self._expected: set[str] = set()
         """The tasks of routers that serve, but that this daemon has not reached yet."""
@@ -86,6 +89,11 @@ class Routers:
             self._certificates = {key: pair for key, pair in self._certificates.items() if key not in removed}
             self._certificates.update((pair.fingerprint, pair) for pair in sent.certificates)
             self._thumbprint = sent.thumbprint
+        self._has_credentials = True
+        self.reroute(table)
+
+    def reroute(self, table: EndpointTable) -> None:
+        """Has the routers serve by a new table, with the certificates that they have."""
         self._table = table
         self._version += 1
         self._notify()
@@ -120,7 +128,7 @@ class Routers:
 
         router = _Router(task)
         is_adopted = task.status.state == pb.TASK_STATE_RUNNING
-        if self._version and not is_adopted:
+        if self._has_credentials and not is_adopted:
             await self._write(router, await self._config())
         await controller.start()
         async with AsyncExitStack() as stack:
@@ -142,7 +150,7 @@ class Routers:
 
     async def _first_applied(self, router: _Router, controller: TaskController) -> None:
         async def timeout() -> None:
-            await self._until(lambda: self._version > 0)
+            await self._until(lambda: self._has_credentials)
             await asyncio.sleep(START_SECONDS)
 
         for ended in await first_of(controller.wait(), self._until(lambda: router.applied > 0), timeout()):
@@ -157,6 +165,8 @@ class Routers:
         confirmed = ""
         while True:
             await self._until(lambda: self._version > router.applied)
+            if not self._has_credentials:
+                await self._recover_credentials(router)
             version, config = self._version, await self._config()
             if config.marker != confirmed:
                 confirmed = ""
@@ -166,6 +176,17 @@ class Routers:
             self._draining = {address: self._draining.get(address, until) for address in config.draining}
             confirmed, router.applied = config.marker, version
             self._notify()
+
+    async def _recover_credentials(self, router: _Router) -> None:
+        """Reads them from the router's file, for a daemon that has had no leader yet; or waits for one."""
+        try:
+            found = await asyncio.to_thread(lambda: credentials_in(_config_path(router.task).read_bytes()))
+        except (OSError, ValueError, LookupError) as error:
+            log.warning("the router keeps its routes until there is a leader", reason=type(error).__name__)
+            await self._until(lambda: self._has_credentials)
+            return
+        if not self._has_credentials:
+            (self._certificates, self._thumbprint), self._has_credentials = found, True
 
     async def _hand_over(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
         """Whether the router has applied the configuration in time."""
@@ -217,7 +238,11 @@ class Routers:
 
 
 def _replace_config(task: pb.Task, text: bytes) -> None:
+    replace_file(_config_path(task), [text], mode=0o644)
+
+
+def _config_path(task: pb.Task) -> Path:
     directory = TaskFiles(task.node_id).directory_of(task.id)
     if directory is None:
         raise FileNotFoundError("the task's directory in memory is gone: restart the router")
-    replace_file(directory / ROUTER_DIRECTORY / FILE_NAME, [text], mode=0o644)
+    return directory / ROUTER_DIRECTORY / FILE_NAME

@@ -58,6 +58,8 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     """Takes no new connections; held ones go on."""
     ENDPOINT_STATE_STARTING: _EndpointState.ValueType  # 2
     """Packets reach it; no balancer and no name leads to it."""
+    ENDPOINT_STATE_UNREACHABLE: _EndpointState.ValueType  # 3
+    """An active one whose node does not answer; treated as a starting one. Never sent: nodes set it themselves."""
 
 class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
 
@@ -66,6 +68,8 @@ ENDPOINT_STATE_DRAINING: EndpointState.ValueType  # 1
 """Takes no new connections; held ones go on."""
 ENDPOINT_STATE_STARTING: EndpointState.ValueType  # 2
 """Packets reach it; no balancer and no name leads to it."""
+ENDPOINT_STATE_UNREACHABLE: EndpointState.ValueType  # 3
+"""An active one whose node does not answer; treated as a starting one. Never sent: nodes set it themselves."""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
 
 class _LogStream:

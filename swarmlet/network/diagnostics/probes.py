@@ -17,8 +17,6 @@ from typing import Generic, NamedTuple, TypeVar
 
 from dnslib import EDNS0, QTYPE, RCODE, DNSError, DNSRecord
 
-from swarmlet.api import pb
-from swarmlet.network.proxy.port_probes import refusals
 from swarmlet.network.virtual_services import Address
 
 ROUNDS_SECONDS = (0.4, 0.6, 1.0)
@@ -146,12 +144,6 @@ async def resolve(
         packet = responses.answered.get(number)
         reported[name] = responses.refused.get(number, "no answer") if packet is None else _addresses(packet)
     return reported
-
-
-async def listens_or_refuses(address: str, port: int) -> bool:
-    """Whether a host answers to TCP at all, from the daemon's own namespace."""
-    refused = await refusals(pb.PORT_PROTOCOL_TCP, [(address, port)])
-    return not refused or isinstance(refused[0], ConnectionRefusedError)
 
 
 def _addresses(packet: bytes) -> Sequence[str] | str:

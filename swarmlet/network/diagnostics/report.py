@@ -29,6 +29,7 @@ from swarmlet.network.netlink import underlay
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay_spec import Difference, mac_of
+from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.virtual_services import Address
 from swarmlet.transport.addresses import DEFAULT_PORT
@@ -358,7 +359,7 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
         found, listens = await asyncio.gather(
             probes.echo(sock, requested, rng),
             # Managers listen there. Other nodes refuse, which is an answer too.
-            asyncio.gather(*(probes.listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
+            asyncio.gather(*(listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
         )
     interfaces = await asyncio.to_thread(_interfaces_towards, [address for address, _ in requested])
     return [

@@ -29,6 +29,7 @@ from swarmlet.network.ingress.routing_mesh import (
     choose_backend,
     ingress_ports,
 )
+from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.proxy.backends import ANYWHERE, PublishedPort
 from swarmlet.network.proxy.port_probes import (
     NOBODY,
@@ -67,6 +68,11 @@ class PublishedPorts:
     def uses_kernel(self) -> bool:
         """Whether the kernel publishes ports; otherwise this process publishes all of them."""
         return self._ingress is not None
+
+    @property
+    def namespace(self) -> Namespace | None:
+        """As `Ingress.namespace`."""
+        return None if self._ingress is None else self._ingress.namespace
 
     async def start(self, balancer: str = AUTO) -> None:
         """Finds out what the kernel can do, as `choose_backend`. Raises PermissionError without root."""

@@ -188,6 +188,11 @@ class Ingress:
         # All in the namespace's thread, so that readings are added in the order they were taken.
         return await inside.run(lambda: self._traffic.take(rules.traffic(), services))
 
+    @property
+    def namespace(self) -> Namespace | None:
+        """The ingress namespace; None unless it is on the ingress network."""
+        return None if self._network is None else self._inside
+
     async def remove(self) -> None:
         """Takes everything out of the kernel, including what a killed predecessor left. Idempotent."""
         await asyncio.to_thread(self._leave)

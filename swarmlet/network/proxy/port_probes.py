@@ -101,6 +101,12 @@ async def refusals(protocol: pb.PortProtocol.ValueType, at: Iterable[tuple[str, 
     return [error for error in found if error is not None]
 
 
+async def listens_or_refuses(address: str, port: int) -> bool:
+    """Whether a host answers to TCP at all, from the daemon's own namespace."""
+    refused = await refusals(pb.PORT_PROTOCOL_TCP, [(address, port)])
+    return not refused or isinstance(refused[0], ConnectionRefusedError)
+
+
 def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
     probe.error = error.strerror or str(error)
     probe.refused_by_tasks = isinstance(error, ConnectionRefusedError)

@@ -144,7 +144,7 @@ async def report_of(
 ) -> pb.NetworkReport:
     monkeypatch.setattr(probes, "echo", kernel.echo)
     monkeypatch.setattr(probes, "resolve", kernel.resolve)
-    monkeypatch.setattr(probes, "listens_or_refuses", kernel.listens)
+    monkeypatch.setattr("swarmlet.network.diagnostics.report.listens_or_refuses", kernel.listens)
     monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
     monkeypatch.setattr(probes, "answers_tcp", kernel.answers_tcp)
     monkeypatch.setattr(underlay, "own_mtu", lambda *_: 1450)
