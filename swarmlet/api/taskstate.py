@@ -13,6 +13,8 @@ from swarmlet.api.pb import TaskState
 
 MISPLACED = "assigned node no longer meets constraints"
 """The error of a task that is stopped for this reason, as in Docker."""
+BACKUP_SERVICE = "swarmlet-backup"
+"""The service id and name of the one-off tasks that run restic. There is no such service."""
 
 
 def is_terminal(state: TaskState.ValueType) -> bool:

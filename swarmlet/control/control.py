@@ -24,10 +24,12 @@ from swarmlet.control.leader_only import not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
 from swarmlet.control.resources import volume_calls, volume_moves
 from swarmlet.control.resources.access import AccessTokens
+from swarmlet.control.resources.backups import Backups, list_snapshots
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
+from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.route_certificates import RouteCertificates
 from swarmlet.control.resources.routes import Routes
@@ -56,6 +58,7 @@ class Control(
     Routes,
     RouteCertificates,
     Volumes,
+    Backups,
     Watches,
 ):
     """The service Control on one manager; the methods are those of the rpcs."""
@@ -69,6 +72,7 @@ class Control(
         self.store.annotate = partial(annotate, self.store)
         self.agents = AuditedAgents(self.agents, self.store)
         self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
+        self.restic = Restic(self.store.view, self.runs, own_id=lambda: self.consensus.node_id, now=self.now)
 
     def by(self, author: pb.Author) -> ControlInterface:
         """The same control, with its changes and commands recorded for `author`."""
@@ -128,6 +132,11 @@ class Control(
     def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
         own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
+
+    def list_snapshots(
+        self, request: pb.ListSnapshotsRequest
+    ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
+        return self._collected(list_snapshots(self.store.view, self.restic, request))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))

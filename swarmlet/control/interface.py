@@ -208,6 +208,9 @@ class ControlInterface:
     remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
     move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
 
+    start_backup = _write(pb.StartBackupRequest, pb.StartBackupResponse)
+    list_snapshots = _collect(pb.ListSnapshotsRequest, pb.ListSnapshotsResponse, what="snapshots")
+
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)
     service_logs = _collect(pb.ServiceLogsRequest, pb.ServiceLogsResponse, what="logs")

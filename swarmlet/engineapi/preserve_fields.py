@@ -24,6 +24,7 @@ NEVER: Final[Version] = (9999, 0)
 _PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     # Where it is, what it is called, and the first version whose clients know it.
     ("", "follow_image_ns", NEVER),
+    ("", "backup", NEVER),
     ("", "canary", NEVER),
     ("", "pre_start", NEVER),
     ("mode.replicated", "autoscale", NEVER),

@@ -42,6 +42,8 @@ async def update(request: web.Request) -> web.Response:
         requested.spec.acme.CopyFrom(current.acme)
     if current.HasField("router") and not requested.spec.HasField("router"):
         requested.spec.router.CopyFrom(current.router)
+    if current.HasField("backup") and not requested.spec.HasField("backup"):
+        requested.spec.backup.CopyFrom(current.backup)
     await control.update_cluster(requested)
     return done()
 

@@ -265,6 +265,16 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
                 _registered_method=True)
+        self.StartBackup = channel.unary_unary(
+                '/swarmlet.v1.Control/StartBackup',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupResponse.FromString,
+                _registered_method=True)
+        self.ListSnapshots = channel.unary_stream(
+                '/swarmlet.v1.Control/ListSnapshots',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/swarmlet.v1.Control/Watch',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.WatchRequest.SerializeToString,
@@ -626,6 +636,18 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StartBackup(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSnapshots(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -955,6 +977,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.MoveVolume,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.SerializeToString,
+            ),
+            'StartBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartBackup,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupResponse.SerializeToString,
+            ),
+            'ListSnapshots': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListSnapshots,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -2279,6 +2311,60 @@ class Control:
             '/swarmlet.v1.Control/MoveVolume',
             swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/StartBackup',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSnapshots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListSnapshots',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.FromString,
             options,
             channel_credentials,
             insecure,

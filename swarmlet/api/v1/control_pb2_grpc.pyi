@@ -91,6 +91,8 @@ class ControlStub:
     ImportVolume: _grpc.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]
     RemoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]
     MoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]
+    StartBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]
+    ListSnapshots: _grpc.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
@@ -158,6 +160,8 @@ class ControlAsyncStub(ControlStub):
     ImportVolume: _aio.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     MoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]  # type: ignore[assignment]
+    StartBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]  # type: ignore[assignment]
+    ListSnapshots: _aio.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]  # type: ignore[assignment]
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]  # type: ignore[assignment]
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
@@ -498,6 +502,20 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.MoveVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.MoveVolumeResponse], _abc.AsyncIterator[_control_pb2.MoveVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def StartBackup(
+        self,
+        request: _control_pb2.StartBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.StartBackupResponse, _abc.Awaitable[_control_pb2.StartBackupResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListSnapshots(
+        self,
+        request: _control_pb2.ListSnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ListSnapshotsResponse], _abc.AsyncIterator[_control_pb2.ListSnapshotsResponse]]: ...
 
     @_abc_1.abstractmethod
     def Watch(

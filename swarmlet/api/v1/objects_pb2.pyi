@@ -422,6 +422,110 @@ class AccessToken(_message.Message):
 Global___AccessToken: _TypeAlias = AccessToken  # noqa: Y015
 
 @_typing.final
+class BackupStatus(_message.Message):
+    """The progress of a job that runs restic: a service's backup, or one of ClusterBackups."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_RUN_FIELD_NUMBER: _builtins.int
+    QUEUED_AT_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    STOPPED_UNTIL_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    LAST_SUCCESS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    DUE_AT_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    runs: _builtins.int
+    """The number of runs that have ended, and why the last one has failed."""
+    error: _builtins.str
+    size_bytes: _builtins.int
+    @_builtins.property
+    def next_run(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def queued_at(self) -> _timestamp_pb2.Timestamp:
+        """Present while a run waits to begin: since when, or from when on."""
+
+    @_builtins.property
+    def started_at(self) -> _timestamp_pb2.Timestamp:
+        """Present during a run. A new leader repeats that run."""
+
+    @_builtins.property
+    def stopped_until(self) -> _timestamp_pb2.Timestamp:
+        """No task of the service starts before this time."""
+
+    @_builtins.property
+    def last_success(self) -> _timestamp_pb2.Timestamp:
+        """When the last successful run began, how much it read, and of which volumes."""
+
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def due_at(self) -> _timestamp_pb2.Timestamp:
+        """The first scheduled time after that run."""
+
+    @_builtins.property
+    def schedule(self) -> _specs_pb2.Schedule:
+        """What `next_run` and `due_at` were computed from."""
+
+    def __init__(
+        self,
+        *,
+        next_run: _timestamp_pb2.Timestamp | None = ...,
+        queued_at: _timestamp_pb2.Timestamp | None = ...,
+        started_at: _timestamp_pb2.Timestamp | None = ...,
+        stopped_until: _timestamp_pb2.Timestamp | None = ...,
+        runs: _builtins.int = ...,
+        error: _builtins.str = ...,
+        last_success: _timestamp_pb2.Timestamp | None = ...,
+        size_bytes: _builtins.int = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        due_at: _timestamp_pb2.Timestamp | None = ...,
+        schedule: _specs_pb2.Schedule | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "schedule", b"schedule", "started_at", b"started_at", "stopped_until", b"stopped_until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
+class ClusterBackups(_message.Message):
+    """The jobs that belong to no service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    PRUNE_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def state(self) -> Global___BackupStatus:
+        """The backup of the swarm's state."""
+
+    @_builtins.property
+    def prune(self) -> Global___BackupStatus: ...
+    @_builtins.property
+    def check(self) -> Global___BackupStatus: ...
+    def __init__(
+        self,
+        *,
+        state: Global___BackupStatus | None = ...,
+        prune: Global___BackupStatus | None = ...,
+        check: Global___BackupStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "prune", b"prune", "state", b"state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "prune", b"prune", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterBackups: _TypeAlias = ClusterBackups  # noqa: Y015
+
+@_typing.final
 class Cluster(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -445,6 +549,7 @@ class Cluster(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ACCESS_TOKENS_FIELD_NUMBER: _builtins.int
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
+    BACKUPS_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
@@ -497,6 +602,8 @@ class Cluster(_message.Message):
         """Absent while they are off. From feature level 3 on: older managers would show the URL."""
 
     @_builtins.property
+    def backups(self) -> Global___ClusterBackups: ...
+    @_builtins.property
     def recovery(self) -> Global___Recovery:
         """From `swarm restore` until `swarm resume`. Schedules are paused while it is present."""
 
@@ -523,11 +630,12 @@ class Cluster(_message.Message):
         feature_level: _builtins.int = ...,
         access_tokens: _abc.Iterable[Global___AccessToken] | None = ...,
         notifications: Global___Notifications | None = ...,
+        backups: Global___ClusterBackups | None = ...,
         recovery: Global___Recovery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1761,6 +1869,7 @@ class Service(_message.Message):
     ROLLED_BACK_DIGESTS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     GATE_FIELD_NUMBER: _builtins.int
+    BACKUP_STATUS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def version(self) -> Global___Version: ...
@@ -1806,6 +1915,8 @@ class Service(_message.Message):
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Webhook]: ...
     @_builtins.property
     def gate(self) -> Global___RolloutGate: ...
+    @_builtins.property
+    def backup_status(self) -> Global___BackupStatus: ...
     def __init__(
         self,
         *,
@@ -1826,10 +1937,11 @@ class Service(_message.Message):
         rolled_back_digests: _abc.Iterable[_builtins.str] | None = ...,
         webhooks: _abc.Iterable[Global___Webhook] | None = ...,
         gate: Global___RolloutGate | None = ...,
+        backup_status: Global___BackupStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,12 +106,19 @@ class ExecInput(_message.Message):
     STDIN_CLOSED_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
+    PIPE_FROM_FIELD_NUMBER: _builtins.int
     stdin: _builtins.bytes
     stdin_closed: _builtins.bool
     commit: _builtins.bool
     """For a volume that a move has copied: its checksum is right, so it gets its name."""
     @_builtins.property
     def size(self) -> Global___TerminalSize: ...
+    @_builtins.property
+    def pipe_from(self) -> Global___ExecCall:
+        """The rest of the input is the output of this command in another task of the node, in the frames of
+        swarmlet/api/backups/frames.py. For nodes of feature level 4.
+        """
+
     def __init__(
         self,
         *,
@@ -119,12 +126,13 @@ class ExecInput(_message.Message):
         stdin_closed: _builtins.bool = ...,
         size: Global___TerminalSize | None = ...,
         commit: _builtins.bool = ...,
+        pipe_from: Global___ExecCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "pipe_from", b"pipe_from", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "input", b"input", "pipe_from", b"pipe_from", "size", b"size", "stdin", b"stdin", "stdin_closed", b"stdin_closed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["stdin", "stdin_closed", "size", "commit"]  # noqa: Y015
+    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["stdin", "stdin_closed", "size", "commit", "pipe_from"]  # noqa: Y015
     _WhichOneofArgType_input: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_input) -> _WhichOneofReturnType_input | None: ...
 

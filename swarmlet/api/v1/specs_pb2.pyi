@@ -1931,6 +1931,47 @@ class PreStart(_message.Message):
 Global___PreStart: _TypeAlias = PreStart  # noqa: Y015
 
 @_typing.final
+class BackupPolicy(_message.Message):
+    """When a service's data is backed up, and how it becomes consistent. From feature level 4 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CRON_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    RESTORE_COMMAND_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    TIMEOUT_NS_FIELD_NUMBER: _builtins.int
+    cron: _builtins.str
+    """As in Schedule."""
+    time_zone: _builtins.str
+    command: _builtins.str
+    """For "sh -c" in a running task. Its output is backed up, instead of the service's volumes."""
+    restore_command: _builtins.str
+    """Likewise; it reads that output from its input."""
+    stop: _builtins.bool
+    """The service is stopped while its volumes are read."""
+    timeout_ns: _builtins.int
+    """How long a backup may take; 0 is 1 h with `stop`, and 6 h otherwise."""
+    def __init__(
+        self,
+        *,
+        cron: _builtins.str = ...,
+        time_zone: _builtins.str = ...,
+        command: _builtins.str = ...,
+        restore_command: _builtins.str = ...,
+        stop: _builtins.bool = ...,
+        timeout_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "cron", b"cron", "restore_command", b"restore_command", "stop", b"stop", "time_zone", b"time_zone", "timeout_ns", b"timeout_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupPolicy: _TypeAlias = BackupPolicy  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1965,6 +2006,7 @@ class ServiceSpec(_message.Message):
     FOLLOW_IMAGE_NS_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
     PRE_START_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     follow_image_ns: _builtins.int
     """How often the leader asks the registry whether the image's tag has a new digest; 0: never."""
@@ -1986,6 +2028,8 @@ class ServiceSpec(_message.Message):
     def canary(self) -> Global___Canary: ...
     @_builtins.property
     def pre_start(self) -> Global___PreStart: ...
+    @_builtins.property
+    def backup(self) -> Global___BackupPolicy: ...
     def __init__(
         self,
         *,
@@ -2000,10 +2044,11 @@ class ServiceSpec(_message.Message):
         follow_image_ns: _builtins.int = ...,
         canary: Global___Canary | None = ...,
         pre_start: Global___PreStart | None = ...,
+        backup: Global___BackupPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2580,6 +2625,77 @@ class RouterConfig(_message.Message):
 Global___RouterConfig: _TypeAlias = RouterConfig  # noqa: Y015
 
 @_typing.final
+class BackupRetention(_message.Message):
+    """How many snapshots are kept, as by the --keep options of "restic forget"."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAST_FIELD_NUMBER: _builtins.int
+    HOURLY_FIELD_NUMBER: _builtins.int
+    DAILY_FIELD_NUMBER: _builtins.int
+    WEEKLY_FIELD_NUMBER: _builtins.int
+    MONTHLY_FIELD_NUMBER: _builtins.int
+    YEARLY_FIELD_NUMBER: _builtins.int
+    last: _builtins.int
+    hourly: _builtins.int
+    daily: _builtins.int
+    weekly: _builtins.int
+    monthly: _builtins.int
+    yearly: _builtins.int
+    def __init__(
+        self,
+        *,
+        last: _builtins.int = ...,
+        hourly: _builtins.int = ...,
+        daily: _builtins.int = ...,
+        weekly: _builtins.int = ...,
+        monthly: _builtins.int = ...,
+        yearly: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["daily", b"daily", "hourly", b"hourly", "last", b"last", "monthly", b"monthly", "weekly", b"weekly", "yearly", b"yearly"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupRetention: _TypeAlias = BackupRetention  # noqa: Y015
+
+@_typing.final
+class BackupConfig(_message.Message):
+    """The swarm's restic repository. From feature level 4 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    """As restic names it: "s3:..." or "sftp:...". Empty: there are no backups."""
+    secret: _builtins.str
+    """The name of the secret with the passwords and credentials."""
+    image: _builtins.str
+    @_builtins.property
+    def keep(self) -> Global___BackupRetention:
+        """Empty: the default of this version, here and below."""
+
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        secret: _builtins.str = ...,
+        keep: Global___BackupRetention | None = ...,
+        image: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keep", b"keep"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "keep", b"keep", "repository", b"repository", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupConfig: _TypeAlias = BackupConfig  # noqa: Y015
+
+@_typing.final
 class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2616,6 +2732,7 @@ class ClusterSpec(_message.Message):
     PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     ROUTER_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     publish_ipv6: _builtins.bool
     """Ports that are published on all addresses are published on those of IPv6 too."""
@@ -2643,6 +2760,8 @@ class ClusterSpec(_message.Message):
     def acme(self) -> Global___ACMEConfig: ...
     @_builtins.property
     def router(self) -> Global___RouterConfig: ...
+    @_builtins.property
+    def backup(self) -> Global___BackupConfig: ...
     def __init__(
         self,
         *,
@@ -2659,10 +2778,11 @@ class ClusterSpec(_message.Message):
         publish_ipv6: _builtins.bool = ...,
         acme: Global___ACMEConfig | None = ...,
         router: Global___RouterConfig | None = ...,
+        backup: Global___BackupConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "backup", b"backup", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "publish_ipv6", b"publish_ipv6", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "backup", b"backup", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "publish_ipv6", b"publish_ipv6", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,9 +17,11 @@ from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.base import ControlBase
 from swarmlet.control.resources.volumes import require_claims
 from swarmlet.control.validation.acme_settings import validate_acme
+from swarmlet.control.validation.backups import check_config
 from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
+from swarmlet.store.backups import queue_run
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -47,6 +49,10 @@ class Clusters(ControlBase):
                 if request.spec.publish_ipv6 and not current.spec.publish_ipv6:
                     require_feature("--publish-ipv6", IPV6_PORTS_LEVEL, transaction.view.feature_level)
                 validate_cluster_changes(request.spec, current.spec)
+                if request.spec.backup != current.spec.backup:
+                    check_config(transaction.view, request.spec.backup)
+                    # Shows at once whether the new settings work.
+                    queue_run(changed.backups.state, self.now())
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
             if request.HasField("notify_url"):

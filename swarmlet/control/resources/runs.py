@@ -66,15 +66,16 @@ class Runs:
         if first is None or not first.reference:
             raise InvalidArgument("the first request names a service")
         require_feature("service run", DEPLOYMENTS_LEVEL, self._store.view.feature_level)
-        if len(self._served) >= RUNS_MAX:
-            raise FailedPrecondition(f"{RUNS_MAX} one-off tasks are running already: try again later")
-        task_id = new_id(self._rng)
-        self._served.add(task_id)
-        started = False
+        started, created_id = False, ""
+
+        def make_task(view: Tables, task_id: str) -> pb.Task:
+            nonlocal created_id
+            created_id = task_id
+            return self._task(view, first, task_id, own_id)
+
+        inputs = (request.input async for request in requests)
         try:
-            await self._store.update(lambda tx: tx.create(self._task(tx.view, first, task_id, own_id)))
-            task = await self._prepared(task_id)
-            async with aclosing(self._connect(task, first.spec, requests)) as outputs:
+            async with aclosing(self.run_task(make_task, inputs, first.spec)) as outputs:
                 async for output in outputs:
                     started = True
                     yield output
@@ -82,9 +83,31 @@ class Runs:
             code = None if started else _exit_code_of(error.message)
             if code is None:
                 raise
-            yield pb.ExecOutput(started=pb.ExecStarted(task_id=task_id))
+            yield pb.ExecOutput(started=pb.ExecStarted(task_id=created_id))
             yield pb.ExecOutput(stderr=f"{error.message}\n".encode())
             yield pb.ExecOutput(exit_code=code)
+
+    async def run_task(
+        self,
+        make_task: Callable[[Tables, str], pb.Task],
+        inputs: AsyncIterator[pb.ExecInput],
+        spec: pb.ExecSpec,
+    ) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Runs a task of the kind ONE_OFF_RUN until it ends, or the generator is closed.
+
+        `make_task` gets the state and the task's id; `spec` says which streams are connected. Raises
+        FailedPrecondition if the task cannot start or is lost.
+        """
+        if len(self._served) >= RUNS_MAX:
+            raise FailedPrecondition(f"{RUNS_MAX} one-off tasks are running already: try again later")
+        task_id = new_id(self._rng)
+        self._served.add(task_id)
+        try:
+            await self._store.update(lambda tx: tx.create(make_task(tx.view, task_id)))
+            task = await self._prepared(task_id)
+            async with aclosing(self._connect(task, spec, inputs)) as outputs:
+                async for output in outputs:
+                    yield output
         finally:
             self._served.discard(task_id)
             self._call_ended.set()
@@ -143,11 +166,10 @@ class Runs:
                         await watcher.next()
 
     async def _connect(
-        self, task: pb.Task, spec: pb.ExecSpec, requests: AsyncIterator[pb.RunTaskRequest]
+        self, task: pb.Task, spec: pb.ExecSpec, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.ExecOutput, None]:
         streams = pb.ExecSpec(tty=spec.tty, stdin=spec.stdin, size=spec.size)
         call = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=streams, start=True))
-        inputs = (request.input async for request in requests)
         try:
             async with aclosing(self._agents.call(task.node_id, call, inputs)) as responses:
                 async for response in responses:

@@ -21,6 +21,7 @@ from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
 from swarmlet.control.resources.revisions import spec_of_revision
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
+from swarmlet.control.validation import backups
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.routes import check_removable, restarted_router
@@ -339,6 +340,7 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
         require_claims(view)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
+    backups.check_service(view, spec)
     if spec.HasField("canary"):
         require_feature("a canary", DEPLOYMENTS_LEVEL, view.feature_level)
     if spec.HasField("pre_start"):

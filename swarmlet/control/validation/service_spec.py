@@ -17,6 +17,7 @@ from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
+from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.routes import canonicalize_routes
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.transport.addresses import is_unspecified
@@ -63,7 +64,7 @@ def fill_defaults(spec: pb.ServiceSpec) -> None:
     if spec.networks and not spec.task_template.networks:
         spec.task_template.networks.extend(spec.networks)
     spec.ClearField("networks")
-    for gate in ("canary", "pre_start"):
+    for gate in ("canary", "pre_start", "backup"):
         if not getattr(spec, gate).ByteSize():
             spec.ClearField(gate)
 
@@ -80,6 +81,7 @@ def validate_service_spec(spec: pb.ServiceSpec) -> None:
     _validate_update(spec.update_config, "update")
     _validate_update(spec.rollback_config, "rollback")
     _validate_gates(spec)
+    validate_policy(spec)
     _validate_endpoint(spec.endpoint_spec)
 
 

@@ -17,6 +17,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL
 from swarmlet.api.routes.router import is_router, why_no_routes
+from swarmlet.api.taskstate import BACKUP_SERVICE
 from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
@@ -36,13 +37,14 @@ Check = Callable[[NodeInfo], Collection[str]]
 
 
 def _ready(task: pb.Task) -> Check:
-    """The node is up and takes new tasks; a drained or paused one still takes the router."""
+    """The node is up and takes new tasks; a drained or paused one still takes the router and restic."""
 
     def check(account: NodeInfo) -> Collection[str]:
         if account.is_ready:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
-        if is_up and is_router(task) and not departure_in_words(account.node):
+        is_exempt = is_router(task) or task.service_id == BACKUP_SERVICE
+        if is_up and is_exempt and not departure_in_words(account.node):
             return ()
         return [
             departure_in_words(account.node) or _STANDINGS[account.node.spec.availability]

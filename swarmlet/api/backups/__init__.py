@@ -1,0 +1,1 @@
+"""What managers, agents and commands agree on about backups with restic. Pure."""

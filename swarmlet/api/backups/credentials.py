@@ -1,0 +1,108 @@
+"""The secret with the repository's credentials, and how restic gets them.
+
+They are the first line of the container's input. So they are in no task's spec, on no disk and in no list
+of processes, and the passphrase of the swarm's state, which is in the same secret, stays on the managers.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass, field
+
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.util import textfile
+
+PASSWORD = "RESTIC_PASSWORD"
+PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
+SIZE_BYTES_MAX = 64 << 10
+DIRECTORY = "/run/backup"
+"""A tmpfs in the container, for credentials that have to be files."""
+# restic passes no standard input on to the command of --stdin-from-command, but descriptor 3.
+ENTRYPOINT = (
+    "/bin/sh",
+    "-ec",
+    'IFS= read -r line; eval "$(printf %b "$line")"; exec restic "$@" 3<&0',
+    "restic",
+)
+
+_PEM = re.compile(r"^-----BEGIN ([A-Z ]{1,40})-----\n[A-Za-z0-9+/=\n]*-----END \1-----$", re.MULTILINE)
+_VARIABLE = re.compile(r"(?:export +)?(\w+) *= *(.*)")
+_HOST_KEY = re.compile(r"\S+ (?:ssh|ecdsa|sk)-\S+ [A-Za-z0-9+/=]+(?: .*)?")
+_KNOWN = re.compile(rf"{PASSWORD}|{PASSPHRASE}|RESTIC_COMPRESSION|RESTIC_PACK_SIZE|AWS_[A-Z_]+")
+_SSH_OPTIONS = (
+    f"-i {DIRECTORY}/key -o UserKnownHostsFile={DIRECTORY}/known_hosts -o StrictHostKeyChecking=yes "
+    "-o BatchMode=yes -o ConnectTimeout=20 -o ServerAliveInterval=15"
+)
+
+
+@dataclass(repr=False)
+class Credentials:
+    variables: dict[str, str] = field(default_factory=dict)
+    passphrase: str = ""
+    """Of the swarm's state."""
+    private_key: str = ""
+    known_hosts: str = ""
+    ca_certificates: str = ""
+
+
+def parse_credentials(data: bytes, repository: str) -> Credentials:
+    """Raises InvalidArgument unless the data has all that the repository needs; never with a value."""
+    if len(data) > SIZE_BYTES_MAX:
+        raise InvalidArgument(f"it is larger than {SIZE_BYTES_MAX >> 10} KiB")
+    try:
+        text = textfile.decode(data, "line")
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
+    found = Credentials()
+    for block in _PEM.finditer(text):
+        if block[1] == "CERTIFICATE":
+            found.ca_certificates += block[0] + "\n"
+        elif block[1].endswith("PRIVATE KEY"):
+            found.private_key = block[0] + "\n"
+    lines = _PEM.sub(lambda block: "\n" * block[0].count("\n"), text).split("\n")
+    for number, line in enumerate(map(str.strip, lines), start=1):
+        if not line or line.startswith("#"):
+            continue
+        if (variable := _VARIABLE.fullmatch(line)) and _KNOWN.fullmatch(variable[1]) and "\0" not in line:
+            found.variables[variable[1]] = _unquoted(variable[2])
+        elif _HOST_KEY.fullmatch(line):
+            found.known_hosts += line + "\n"
+        else:
+            raise InvalidArgument(
+                f"line {number} is neither {PASSWORD}=, {PASSPHRASE}=, a variable AWS_...=, "
+                "a private key without a passphrase, a certificate nor a line of ssh-keyscan"
+            )
+    found.passphrase = found.variables.pop(PASSPHRASE, "")
+    _check_complete(found, repository)
+    return found
+
+
+def setup_line(repository: str, credentials: Credentials) -> bytes:
+    """The first line of the input of a container with ENTRYPOINT."""
+    variables = {**credentials.variables, "RESTIC_REPOSITORY": repository}
+    files = {"key": credentials.private_key, "known_hosts": credentials.known_hosts}
+    if credentials.ca_certificates:
+        files["ca.pem"], variables["RESTIC_CACERT"] = credentials.ca_certificates, f"{DIRECTORY}/ca.pem"
+    script = [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
+    script += [f"(umask 077; printf %s {shlex.quote(text)} >{DIRECTORY}/{n})" for n, text in files.items()]
+    if repository.startswith("sftp:"):
+        script.append(f'set -- -o {shlex.quote(f"sftp.args={_SSH_OPTIONS}")} "$@"')
+    return "\n".join(script).replace("\\", "\\\\").replace("\n", "\\n").encode() + b"\n"
+
+
+def _unquoted(value: str) -> str:
+    is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "\"'"
+    return value[1:-1] if is_quoted else value
+
+
+def _check_complete(found: Credentials, repository: str) -> None:
+    password = found.variables.get(PASSWORD)
+    if not password or not found.passphrase:
+        raise InvalidArgument(f"it has no line {PASSPHRASE if password else PASSWORD}=...")
+    if password == found.passphrase:
+        raise InvalidArgument(f"{PASSPHRASE} must differ from {PASSWORD}, which workers get")
+    if repository.startswith("sftp:") and not found.private_key:
+        raise InvalidArgument("it has no private key, which SFTP needs: add the content of the key's file")
+    if repository.startswith("sftp:") and not found.known_hosts:
+        raise InvalidArgument('it has no host key, which SFTP needs: add the output of "ssh-keyscan HOST"')

@@ -1,0 +1,66 @@
+"""The jobs that use the repository, and how each one stands. For the leader, commands, pages and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from swarmlet.api import pb
+
+STATE, PRUNE, CHECK = CLUSTER_JOBS = ("state", "prune", "check")
+"""Their keys, and their fields in ClusterBackups. The key of a service's job is the service's id."""
+OVERDUE_AFTER = timedelta(hours=1)
+DEFAULT_RETENTION = pb.BackupRetention(last=3, daily=7, weekly=4, monthly=6)
+_SCHEDULES = {STATE: "17 2 * * *", PRUNE: "", CHECK: "47 4 * * 0"}
+_TITLES = {
+    STATE: "backup of the swarm's state",
+    PRUNE: "removal of old backups",
+    CHECK: "check of the backup repository",
+}
+
+
+class BackupJob(NamedTuple):
+    key: str
+    service: str
+    """The name; empty for the cluster's jobs."""
+    schedule: pb.Schedule
+    """Without `cron` if the job only follows another one."""
+    status: pb.BackupStatus
+
+    @property
+    def title(self) -> str:
+        return f"backup of {self.service}" if self.service else _TITLES[self.key]
+
+    def is_overdue(self, now: datetime) -> bool:
+        """Whether a scheduled run should have succeeded by now. One that is running has a timeout."""
+        if not self.status.HasField("due_at") or self.status.HasField("started_at"):
+            return False
+        return now > self.status.due_at.ToDatetime(UTC) + OVERDUE_AFTER
+
+
+def backup_jobs(cluster: pb.Cluster | None, services: Iterable[pb.Service]) -> Iterator[BackupJob]:
+    """All jobs, in the order in which they run if they are queued together."""
+    if cluster is not None and cluster.spec.backup.repository:
+        yield from (service_job(service) for service in services if service.spec.HasField("backup"))
+        yield from (cluster_job(cluster, key) for key in CLUSTER_JOBS)
+
+
+def service_job(service: pb.Service) -> BackupJob:
+    return BackupJob(service.id, service.spec.name, schedule_of(service.spec.backup), service.backup_status)
+
+
+def cluster_job(cluster: pb.Cluster, key: str) -> BackupJob:
+    return BackupJob(key, "", pb.Schedule(cron=_SCHEDULES[key]), getattr(cluster.backups, key))
+
+
+def schedule_of(policy: pb.BackupPolicy) -> pb.Schedule:
+    return pb.Schedule(cron=policy.cron, time_zone=policy.time_zone)
+
+
+def stopped_until(service: pb.Service, now: datetime) -> datetime | None:
+    """Until when, at the latest, a backup keeps the service's tasks from starting; None if it does not."""
+    if not service.backup_status.HasField("stopped_until"):
+        return None
+    until = service.backup_status.stopped_until.ToDatetime(UTC)
+    return until if until > now else None

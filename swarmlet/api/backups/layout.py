@@ -1,0 +1,45 @@
+"""The paths and tags of snapshots in the repository. Their host is always the swarm's id."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from swarmlet.api import pb
+
+DEFAULT_IMAGE = "restic/restic:0.18.1"
+VOLUME, DUMP, STATE = KINDS = ("volume", "dump", "state")
+STATE_PATH = "/swarm.backup"
+_VOLUMES = "/volumes/"
+
+
+def volume_path(name: str) -> str:
+    return _VOLUMES + name
+
+
+def dump_path(service: str) -> str:
+    return f"/{service}.dump"
+
+
+def tags(kind: str, **values: object) -> str:
+    """The value of restic's --tag: the kind, and each value that is not empty as NAME=VALUE."""
+    return ",".join([kind, *(f"{name}={value}" for name, value in values.items() if value)])
+
+
+def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
+    """An entry of `restic snapshots --json`; None if no swarm has made it."""
+    values = {name: value for name, _, value in (tag.partition("=") for tag in listed.get("tags") or ())}
+    kind = next((kind for kind in KINDS if kind in values), None)
+    if kind is None:
+        return None
+    snapshot = pb.BackupSnapshot(
+        id=listed["id"],
+        cluster_id=listed.get("hostname", ""),
+        kind=kind,
+        service=values.get("service", ""),
+        volume=listed["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else "",
+        replica=int(values["replica"]) if values.get("replica", "").isdecimal() else 0,
+        node=values.get("node", ""),
+        size_bytes=listed.get("summary", {}).get("total_bytes_processed", 0),
+    )
+    snapshot.time.FromJsonString(listed["time"])
+    return snapshot
