@@ -102,12 +102,13 @@ def _read(project: Project, path: KeyPath, kind: type[M], found: Mapping[str, An
 
 def _needs(project: Project, name: str) -> list[str]:
     services = project.section("services")
-    # A task that starts too early is restarted, but a step of pre_start that fails ends the rollout.
-    has_steps = any(each.get("pre_start") for each in (services[name], services[name].get(EXTENSION, {})))
     found = []
     for other, dependency in services[name].get("depends_on", {}).items():
         condition = dependency.get("condition")
-        if condition not in (HEALTHY, COMPLETED) and not (has_steps and other in services):
+        # A task that starts too early is restarted. But a step of pre_start that fails ends the rollout, and
+        # the other service's steps may be the migration that this one needs.
+        has_steps = other in services and (_has_steps(services[name]) or _has_steps(services[other]))
+        if condition not in (HEALTHY, COMPLETED) and not has_steps:
             continue
         place = ("services", name, "depends_on", other)
         if other not in services:
@@ -120,6 +121,10 @@ def _needs(project: Project, name: str) -> list[str]:
             project.refuse(place, f"service {other} never completes: {advice}")
         found.append(other)
     return found
+
+
+def _has_steps(service: Mapping[str, Any]) -> bool:
+    return any(each.get("pre_start") for each in (service, service.get(EXTENSION, {})))
 
 
 def _creation_order(project: Project, needs: Mapping[str, Sequence[str]]) -> list[str]:

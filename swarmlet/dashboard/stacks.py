@@ -22,7 +22,7 @@ from swarmlet.dashboard.request_context import PARTS, access_of, body_of, contro
 from swarmlet.dashboard.rows import Row
 from swarmlet.dashboard.worker import Worker
 from swarmlet.stack.deployment import Deployment
-from swarmlet.stack.edit import plan_edit
+from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.preview import Change, preview_plan
 from swarmlet.stack.report import headline, shown_settings, tasks_in_words, unplaced_in_words
@@ -43,10 +43,7 @@ async def file(request: web.Request) -> web.Response:
     if not services:
         raise NotFound(f"nothing found in stack: {stack}")
     networks = (await control.list_networks(pb.ListNetworksRequest())).networks
-    configs = []
-    for config in (await control.list_configs(pb.ListConfigsRequest(filters=own))).configs:
-        # A list has no data.
-        configs.append((await control.get_config(pb.GetConfigRequest(reference=config.id))).config)
+    configs = await configs_in_use(partial(send_request, control), stack, services)
     text = await request.app[PARTS].worker.run(describe, stack, services, networks, configs)
     return web.json_response({"file": text})
 
@@ -92,8 +89,10 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Plan,
     after = await worker.run(convert, project, name)
     before = await worker.run(lambda: convert(_project(base), name))
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
-    state = await read_state(partial(send_request, node.control()), after)
-    plan = await worker.run(plan_edit, before, after, project, state)
+    cluster = partial(send_request, node.control())
+    state = await read_state(cluster, after)
+    in_use = await configs_in_use(cluster, name, state.services.values())
+    plan = await worker.run(plan_edit, before, after, project, state, in_use)
     warnings = []
     for change in plan.services:
         template, current = change.spec.task_template, change.current

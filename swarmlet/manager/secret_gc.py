@@ -1,6 +1,7 @@
 """Garbage collection of earlier versions of secrets and configs that no service can return to.
 
-`control.resources.secrets_configs` creates these versions. Keys: ("secret" or "config", id).
+`control.resources.secrets_configs` creates these versions. One is kept while a service's spec, its previous
+spec or a revision in its history refers to it. Keys: ("secret" or "config", id), and "all".
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from datetime import datetime
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.manager.reconcile import Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, kind_of
 from swarmlet.store.watch import Change
@@ -21,21 +23,39 @@ class SecretGarbageCollector:
 
     def keys(self, change: Change) -> Iterable[Key]:
         match change.current:
+            case pb.Service() if _may_drop_revisions(change.old, change.new):
+                # What those referred to is no longer known.
+                return ["all"]
             case pb.Service():
                 return _references(change.old) - _references(change.new)
             case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
                 return [(kind_of(found), found.id)]
         return []
 
-    def all_keys(self, view: Tables) -> Iterator[Key]:
-        yield from (("secret", secret.id) for secret in view.secrets if secret.replaced_by)
-        yield from (("config", config.id) for config in view.configs if config.replaced_by)
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return ["all"]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
         match key:
+            case "all":
+                return Plan(gradual=_sweep(view))
             case (str(word), str(object_id)) if _unused(view, word, object_id) is not None:
                 return Plan([_forget(word, object_id)])
         return Plan()
+
+
+def _may_drop_revisions(old: object, new: object) -> bool:
+    if not isinstance(old, pb.Service):
+        return False
+    if not isinstance(new, pb.Service):
+        return True
+    return new.spec_version.index > REVISIONS_SHOWN and new.spec_version != old.spec_version
+
+
+def _sweep(view: Tables) -> Iterator[Edit | None]:
+    for word in ("secret", "config"):
+        for version in view.table_of_kind(word).find("replaced", True):
+            yield None if _unused(view, word, version.id) is None else _forget(word, version.id)
 
 
 @edit
@@ -46,9 +66,9 @@ def _forget(tx: Transaction, word: str, object_id: str) -> None:
 
 
 def _unused(view: Tables, word: str, object_id: str) -> Any:
-    """The object, if it is an earlier version that no service uses."""
+    """The object, if it is an earlier version that no service uses or can go back to."""
     found = view.table_of_kind(word).get(object_id)
-    if found is None or not found.replaced_by:
+    if found is None or not found.replaced_by or view.history.refers_to(object_id):
         return None
     users = view.services.count(word, object_id) + view.services.count(f"previous_{word}", object_id)
     return None if users else found

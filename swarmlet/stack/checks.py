@@ -6,7 +6,7 @@ applies them again.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 
 from swarmlet.api import networks, pb
@@ -53,6 +53,17 @@ def check(
             problems.append(f"service {spec.name}: {error}")
     keys, taken = _by_free_ports(view, specs, state.services)
     return keys, [*problems, *taken]
+
+
+def refused_users(state: State, specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:
+    """Errors for services that only get new secrets or configs, and that may not be updated."""
+    view = Tables()
+    view.clusters.put(state.cluster)
+    for spec in specs:
+        try:
+            check_allowed(view, spec)
+        except SwarmletError as error:
+            yield f"service {spec.name} uses a secret or config of the stack and cannot be updated: {error}"
 
 
 def checked_update(

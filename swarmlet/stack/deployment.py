@@ -1,4 +1,8 @@
-"""Carries out a plan: networks, secrets and configs, removals, then each service once its needs are met."""
+"""Carries out a plan: networks, secrets and configs, removals, then each service once its needs are met.
+
+New data of secrets and configs is only stored. A service gets it in its own update, so one that is not
+reached keeps all that it had, and the same stack can be planned and deployed again at any point.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.api.routes.spec import route_name
 from swarmlet.stack.edit import merged
-from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, is_paused, keep_scale
+from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.state import Cluster
 
@@ -53,7 +57,8 @@ class Deployment:
         self._progress = progress
         self._is_edit = is_edit
         self._ids = dict(plan.ids)
-        self.pending = {change.key: change for change in plan.services}
+        self._other_users = {change.key for change in plan.other_users}
+        self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
         self.refused: dict[str, str] = {}
         """By key, why services were not deployed: what they depend on has not come up."""
@@ -80,7 +85,8 @@ class Deployment:
         for key, service in plan.untouched.items():
             self._follow(key, service, is_changed=False)
         postponed = _postponed(plan.services)
-        for change in plan.services:
+        postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
+        for change in list(self.pending.values()):
             if change.key not in postponed:
                 await self._deploy(change)
         while self.pending:
@@ -102,9 +108,15 @@ class Deployment:
         self._progress.report(f"Updating {kind} {spec.name}")
         # The plan has allowed it for this version alone: it is not repeated after a conflict.
         planned = {f"{kind}_id": current.id, "version": current.version.index}
+        force = change.has_new_data and current.changed_outside_stack
         with _failing_to(f"update {kind} {spec.name}"):
             response = await self._cluster(
-                f"update_{kind}", spec=spec, from_stack=True, force=True, **planned
+                f"update_{kind}",
+                spec=spec,
+                from_stack=True,
+                force=force,
+                deferred_service_ids=change.user_ids,
+                **planned,
             )
         return str(getattr(response, kind).id)
 
@@ -132,7 +144,7 @@ class Deployment:
 
     async def _deploy(self, change: ServiceChange) -> None:
         spec, service, is_changed = deepcopy(change.spec), change.current, change.is_changed
-        refer_by_id(spec, self._ids)
+        refer_by_id(spec, {**self._ids, **change.kept_versions})
         warnings: Sequence[str] = ()
         if service is None:
             response = await self._create("service", spec)
@@ -141,7 +153,7 @@ class Deployment:
         else:
             self._progress.report(f"Updating service {spec.name} (id: {service.id})")
             # An update without changes still resumes a paused one, or stores new credentials.
-            if is_changed or is_paused(service) or spec.task_template.container_spec.pull_auth:
+            if change.starts_rollout or spec.task_template.container_spec.pull_auth:
                 with _failing_to(f"update service {spec.name}"):
                     response = await self._update(spec, service)
                     if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
@@ -157,7 +169,8 @@ class Deployment:
         async def attempt() -> Any:
             # It may have changed since the plan, while other services were waited for.
             current = (await self._cluster("get_service", reference=planned.id)).service
-            is_merged = self._is_edit and current.spec != planned.spec
+            is_partial = self._is_edit or planned.id in self._other_users
+            is_merged = is_partial and current.spec != planned.spec
             requested = merged(planned.spec, spec, current.spec) if is_merged else spec
             keep_scale(requested.mode, current.spec.mode)
             version = current.version.index
@@ -192,7 +205,7 @@ def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
     for change in services:
         # It must also wait for services that have its port now, and will give it up.
         needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
-        if needs and change.is_changed:
+        if needs and change.starts_rollout:
             postponed[change.key] = [*dict.fromkeys(needs)]
             for port in () if change.current is None else _published(change.current.spec):
                 holders.setdefault(port, []).append(change.key)

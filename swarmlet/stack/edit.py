@@ -1,25 +1,53 @@
 """Plans the edit of a file that `compose.export` wrote: only what the edit touches is changed.
 
-So settings that a Compose file cannot express stay, as do changes that others have made meanwhile. Pure.
+So settings that a Compose file cannot express stay, as do changes that others have made meanwhile.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.export import changed
 from swarmlet.compose.project import Project
 from swarmlet.compose.validation import validate
 from swarmlet.stack.plan import Plan, make_plan
-from swarmlet.stack.state import State
+from swarmlet.stack.references import versions_of
+from swarmlet.stack.state import Cluster, State, payloads_of
 
 
-def plan_edit(before: Stack, after: Stack, project: Project, state: State) -> Plan:
-    """`after` is the stack of `project`, for which `state` was read. Raises SwarmletError with all errors."""
+async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Service]) -> list[pb.Config]:
+    """The stack's configs with their data: the latest version, unless its `services` all use earlier ones.
+
+    So after a rollback the file describes what runs.
+    """
+    used: dict[str, list[str]] = {}
+    for service in sorted(services, key=lambda each: each.spec.name):
+        for reference in service.spec.task_template.container_spec.configs:
+            used.setdefault(reference.config_name, []).append(reference.config_id)
+    own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])
+    configs = []
+    for latest in (await cluster("list_configs", filters=[own])).configs:
+        ids = used.get(latest.spec.name, [latest.id])
+        # A list has no data.
+        configs.append(
+            (await cluster("get_config", reference=latest.id if latest.id in ids else ids[0])).config
+        )
+    return configs
+
+
+def plan_edit(
+    before: Stack, after: Stack, project: Project, state: State, in_use: Iterable[pb.Config]
+) -> Plan:
+    """`after` is the stack of `project`, for which `state` and `configs_in_use` were read.
+
+    Raises SwarmletError with all errors.
+    """
     services = {}
     for key, spec in after.services.items():
         known, current = before.services.get(key, pb.ServiceSpec()), state.services.get(spec.name)
@@ -36,14 +64,24 @@ def plan_edit(before: Stack, after: Stack, project: Project, state: State) -> Pl
         configs=[spec for spec in after.configs if spec != known_configs.get(spec.name)],
     )
     validate(project, touched)
+    shown = {each.spec.name: each.spec.data for each in (*state.configs.values(), *in_use)}
     for desired in touched.configs:
         config, seen = state.configs.get(desired.name), known_configs.get(desired.name, desired)
-        if config is not None and config.spec.data not in (seen.data, desired.data):
+        if config is not None and config.spec.data != desired.data and shown[desired.name] != seen.data:
             raise FailedPrecondition(
                 f"config {desired.name} has data that the file did not show: open the stack again, "
                 "or give this config another name"
             )
     removed = [spec.name for key, spec in before.services.items() if key not in after.services]
+    # A service that was rolled back must not get the newer data with an edit of something else.
+    edited = payloads_of(touched)
+    untouched = {
+        version_id
+        for service in state.services.values()
+        for key, version_id in versions_of(service.spec).items()
+        if key not in edited
+    }
+    state = replace(state, same_versions={*state.same_versions, *untouched})
     return make_plan(touched, state, remove=removed, force=True)
 
 

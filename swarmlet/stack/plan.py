@@ -1,7 +1,7 @@
 """Compares a stack with the cluster: the changes that deploying it makes, or why it is refused. Pure.
 
-An existing network is never changed. A secret or config with other data gets a new version, to which the
-cluster updates all services that use it.
+An existing network is never changed. A secret or config with other data gets a new version, which each
+service gets with the rest of its spec, in one update.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
-from swarmlet.stack.checks import check
-from swarmlet.stack.references import Ids, refer_by_id
-from swarmlet.stack.state import State
+from swarmlet.stack.checks import check, refused_users
+from swarmlet.stack.references import Ids, refer_by_id, versions_of
+from swarmlet.stack.state import State, payloads_of
 
 _IN_FILES = {
     "attachable": "attachable",
@@ -42,6 +43,8 @@ class PayloadChange:
     spec: pb.SecretSpec | pb.ConfigSpec
     current: pb.Secret | pb.Config | None
     has_new_data: bool
+    user_ids: Sequence[str]
+    """The services that use it now."""
 
     @property
     def kind(self) -> str:
@@ -60,12 +63,14 @@ class ServiceChange:
     """A service as it is to be, and as it is, if it exists."""
 
     key: str
-    """Its name in the file."""
+    """Its name in the file; its id if the file does not name it."""
     spec: pb.ServiceSpec
     """Names stand for the ids that do not exist yet. A front end may still pin the image."""
     current: pb.Service | None
     needs: Sequence[str]
     """The keys of the services that have to be up before this one is created or changed."""
+    kept_versions: Ids
+    """The secrets and configs of which it keeps the version that it has."""
 
     @property
     def requested(self) -> pb.ServiceSpec:
@@ -83,6 +88,11 @@ class ServiceChange:
         requested.task_template.container_spec.ClearField("pull_auth")
         return requested != self.current.spec
 
+    @property
+    def starts_rollout(self) -> bool:
+        """Whether it is changed, or its paused update is resumed."""
+        return self.is_changed or (self.current is not None and is_paused(self.current))
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -95,6 +105,8 @@ class Plan:
     removed: Sequence[pb.Service]
     services: Sequence[ServiceChange]
     """All of the stack, changed or not. Those that give up a port come before those that take it."""
+    other_users: Sequence[ServiceChange]
+    """Services that the file does not name, but that get its secrets and configs. They come last."""
     untouched: Mapping[str, pb.Service]
     """By key, the services that a partial stack leaves out, but depends on."""
     ids: Ids
@@ -109,7 +121,8 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
     """
     payloads = [*_payload_changes(stack, state)]
     ids = _lasting_ids(state, payloads)
-    specs = {key: _completed(spec, state, ids) for key, spec in stack.services.items()}
+    kept = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
+    specs = {key: _completed(spec, state, {**ids, **kept[key]}) for key, spec in stack.services.items()}
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
     keys, problems = check(stack, state, specs, removed)
     if not force:
@@ -118,6 +131,12 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
         need: f"{stack.name}_{need}" for key in specs for need in stack.needs[key] if need not in specs
     }
     problems += [f"service {name} not found" for name in left_out.values() if name not in state.services]
+    services = [
+        ServiceChange(key, specs[key], state.services.get(specs[key].name), stack.needs[key], kept[key])
+        for key in keys
+    ]
+    other_users = [*_other_users(stack, state, ids, services, removed)]
+    problems += refused_users(state, [change.spec for change in other_users])
     if problems:
         raise FailedPrecondition("\n".join(problems))
     return Plan(
@@ -125,13 +144,11 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
         networks=[spec for spec in stack.networks if spec.name not in state.networks],
         payloads=payloads,
         removed=removed,
-        services=[
-            ServiceChange(key, specs[key], state.services.get(specs[key].name), stack.needs[key])
-            for key in keys
-        ],
+        services=services,
+        other_users=other_users,
         untouched={key: state.services[name] for key, name in left_out.items()},
         ids=ids,
-        warnings=[*_kept_networks(stack, state)],
+        warnings=[*_kept_networks(stack, state), *_early_data(state, payloads)],
     )
 
 
@@ -148,17 +165,18 @@ def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:
 
 
 def _payload_changes(stack: Stack, state: State) -> Iterator[PayloadChange]:
-    changes = [
-        PayloadChange(spec, state.secrets.get(spec.name), has_new_data=spec.name not in state.same_secrets)
-        for spec in stack.secrets
-    ]
-    for spec in stack.configs:
-        config = state.configs.get(spec.name)
-        changes.append(
-            PayloadChange(spec, config, has_new_data=config is None or config.spec.data != spec.data)
-        )
-    for change in changes:
-        current = change.current
+    users: dict[tuple[str, str], list[str]] = {}
+    for service in state.users:
+        for key in versions_of(service.spec):
+            users.setdefault(key, []).append(service.id)
+    for (kind, name), spec in payloads_of(stack).items():
+        current: pb.Secret | pb.Config | None
+        if kind == "secret":
+            current, has_new_data = state.secrets.get(name), name not in state.same_secrets
+        else:
+            current = state.configs.get(name)
+            has_new_data = current is None or current.spec.data != spec.data
+        change = PayloadChange(spec, current, has_new_data, users.get((kind, name), ()))
         # If the file has caught up with a change outside the stack, the update makes the data the stack's.
         if (
             current is None
@@ -188,6 +206,46 @@ def _lasting_ids(state: State, payloads: Sequence[PayloadChange]) -> Ids:
         if change.is_new_version:
             ids.pop((change.kind, change.spec.name), None)
     return ids
+
+
+def _kept_versions(state: State, name: str) -> Ids:
+    """Earlier versions with the file's content stay, so that undoing a failed deployment replaces no task."""
+    current = state.services.get(name)
+    used = {} if current is None else versions_of(current.spec)
+    return {key: version_id for key, version_id in used.items() if version_id in state.same_versions}
+
+
+def _other_users(
+    stack: Stack, state: State, ids: Ids, planned: Sequence[ServiceChange], removed: Sequence[pb.Service]
+) -> Iterator[ServiceChange]:
+    """Every other service without the file's data, so also those that an earlier deployment did not reach."""
+    own = payloads_of(stack)
+    named = {each.spec.name for each in planned} | {each.spec.name for each in removed}
+    users_of: dict[tuple[str, str], list[str]] = {}
+    for change in planned:
+        for key in versions_of(change.spec):
+            users_of.setdefault(key, []).append(change.key)
+    for service in state.users:
+        used = versions_of(service.spec)
+        kept = {
+            key: version_id
+            for key, version_id in used.items()
+            if key not in own or version_id in state.same_versions or version_id == ids.get(key)
+        }
+        if service.spec.name not in named and kept != used:
+            spec = deepcopy(service.spec)
+            refer_by_id(spec, {**ids, **kept})
+            needs = {need for key in used.keys() - kept.keys() for need in users_of.get(key, ())}
+            yield ServiceChange(service.id, spec, service, sorted(needs), kept)
+
+
+def _early_data(state: State, payloads: Sequence[PayloadChange]) -> Iterator[str]:
+    is_replaced = any(change.current is not None and change.is_new_version for change in payloads)
+    if is_replaced and state.users and state.cluster.feature_level < DEFERRED_DATA_LEVEL:
+        yield (
+            "if the leader runs an older version, services get new secrets and configs at once, before their "
+            'other changes: upgrade all managers; "swarmlet node ls" shows their versions'
+        )
 
 
 def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec:

@@ -6,7 +6,7 @@ For dry runs and the dashboard. It only reads, and never has the data of a secre
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -63,8 +63,6 @@ class _Target:
 
     current: pb.Service | None
     spec: pb.ServiceSpec | None
-    is_written: bool = True
-    """Whether it gets an update even if nothing differs, which resumes a paused one."""
     after: Sequence[str] = ()
     is_rollback: bool = False
 
@@ -72,13 +70,9 @@ class _Target:
 async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
     """Call it once the images are pinned. Raises SwarmletError."""
     targets = [_Target(service, None) for service in plan.removed]
-    for change in plan.services:
+    for change in (*plan.services, *plan.other_users):
         after = [f"{plan.stack.name}_{need}" for need in change.needs]
         targets.append(_Target(change.current, change.requested, after=after))
-    if any(payload.current is not None for payload in plan.payloads):
-        planned = {target.current.id for target in targets if target.current is not None}
-        others = [s for s in (await cluster("list_services")).services if s.id not in planned]
-        targets += _other_users(others, plan.payloads)
     preview = await _of_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [
         *(Change(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),
@@ -132,24 +126,6 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
         return difference(before.decode(), after.decode())
     except UnicodeDecodeError:
         return []
-
-
-def _other_users(services: Iterable[pb.Service], payloads: Sequence[PayloadChange]) -> Iterator[_Target]:
-    """Services that the plan does not name: the cluster updates them to the latest data."""
-    latest = {
-        (payload.kind, payload.spec.name): payload.spec.name if payload.is_new_version else payload.current.id
-        for payload in payloads
-        if payload.current is not None
-    }
-    for service in services:
-        spec = deepcopy(service.spec)
-        container = spec.task_template.container_spec
-        for secret in container.secrets:
-            secret.secret_id = latest.get(("secret", secret.secret_name), secret.secret_id)
-        for config in container.configs:
-            config.config_id = latest.get(("config", config.config_name), config.config_id)
-        if spec != service.spec:
-            yield _Target(service, spec, is_written=False)
 
 
 def _hide_secrets(changes: Iterable[Change], secrets: Iterable[pb.SecretSpec]) -> None:
@@ -218,7 +194,7 @@ def _of_service(target: _Target, network_names: Mapping[str, str]) -> Change:
         return Change(
             CREATE if current is None else UPDATE, "service", spec.name, settings, after=target.after
         )
-    return Change(RESUME if target.is_written and is_paused(current) else "", "service", spec.name)
+    return Change(RESUME if is_paused(current) else "", "service", spec.name, after=target.after)
 
 
 def _readable(stored: pb.ServiceSpec, network_names: Mapping[str, str]) -> pb.ServiceSpec:

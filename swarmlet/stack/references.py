@@ -10,6 +10,15 @@ Ids = Mapping[tuple[str, str], str]
 """By the kind and the name: `("network", "shop_default")`."""
 
 
+def versions_of(spec: pb.ServiceSpec) -> Ids:
+    """The versions of secrets and configs that a stored spec uses."""
+    container = spec.task_template.container_spec
+    return {
+        **{("secret", each.secret_name): each.secret_id for each in container.secrets},
+        **{("config", each.config_name): each.config_id for each in container.configs},
+    }
+
+
 def refer_by_id(spec: pb.ServiceSpec, ids: Ids) -> None:
     """A name without an id stands for the id, so that control's error names what is missing."""
     for attachment in spec.task_template.networks:

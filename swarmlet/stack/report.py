@@ -39,10 +39,10 @@ def as_json(preview: Preview) -> dict[str, Any]:
 
 
 def headline(change: Change) -> str:
-    if change.action == RESUME:
-        return f"resume the paused update of service {change.name}"
     after = change.after
     once = f", once {' and '.join(after)} {'is' if len(after) == 1 else 'are'} up" if after else ""
+    if change.action == RESUME:
+        return f"resume the paused update of service {change.name}{once}"
     return f"{change.action} {change.kind} {change.name}{once}"
 
 

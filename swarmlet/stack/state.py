@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
+from swarmlet.stack.references import versions_of
 
 
 class Cluster(Protocol):
@@ -35,17 +36,22 @@ class State:
     """Empty unless the stack needs a name or a port that it does not have yet."""
     nodes: Collection[pb.Node]
     """Likewise."""
+    users: Collection[pb.Service] = ()
+    """All services that use one of the stack's own secrets or configs, in any version."""
+    same_versions: Set[str] = frozenset()
+    """The ids of earlier versions that they use, and that have the stack's content."""
 
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
     """Raises SwarmletError."""
     own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
     services = _by_name((await cluster("list_services", filters=[own])).services)
+    needs_more = any(_needs_more(spec, services.get(spec.name)) for spec in stack.services.values())
+    payloads = payloads_of(stack)
     others: list[pb.Service] = []
-    nodes: Collection[pb.Node] = ()
-    if any(_needs_more(spec, services.get(spec.name)) for spec in stack.services.values()):
+    if needs_more or payloads:
         others = [s for s in (await cluster("list_services")).services if s.spec.name not in services]
-        nodes = (await cluster("list_nodes")).nodes
+    nodes = (await cluster("list_nodes")).nodes if needs_more else ()
 
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
     used_secrets = {secret.secret_name for container in containers for secret in container.secrets}
@@ -64,14 +70,25 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
             # A list has no data.
             configs[config.name] = (await cluster("get_config", reference=configs[config.name].id)).config
 
+    users = [s for s in (*services.values(), *others) if versions_of(s.spec).keys() & payloads.keys()]
+    latest = {each.id for each in (*secrets.values(), *configs.values())}
+    earlier = {
+        version_id: payloads[key]
+        for user in users
+        for key, version_id in versions_of(user.spec).items()
+        if key in payloads and version_id not in latest
+    }
+
     return State(
+        users=users,
+        same_versions={each for each, spec in earlier.items() if await _has_content(cluster, each, spec)},
         services=services,
         networks=_by_name((await cluster("list_networks")).networks),
         secrets=secrets,
         configs=configs,
         same_secrets=same_secrets,
         cluster=(await cluster("get_cluster")).cluster,
-        other_services=others,
+        other_services=others if needs_more else (),
         nodes=nodes,
     )
 
@@ -89,6 +106,22 @@ async def read_service_state(cluster: Cluster, current: pb.Service, spec: pb.Ser
         other_services=[service for service in others if service.id != current.id],
         nodes=(await cluster("list_nodes")).nodes,
     )
+
+
+def payloads_of(stack: Stack) -> dict[tuple[str, str], pb.SecretSpec | pb.ConfigSpec]:
+    """The stack's own secrets and configs, by kind and name."""
+    return {
+        **{("secret", spec.name): spec for spec in stack.secrets},
+        **{("config", spec.name): spec for spec in stack.configs},
+    }
+
+
+async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | pb.ConfigSpec) -> bool:
+    if isinstance(spec, pb.SecretSpec):
+        response = await cluster("get_secret", reference=version_id, data=spec.data)
+        return bool(response.has_same_data and response.secret.spec.templating == spec.templating)
+    stored = (await cluster("get_config", reference=version_id)).config.spec
+    return (stored.data, stored.templating) == (spec.data, spec.templating)
 
 
 def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:

@@ -10,10 +10,10 @@ The limits are rules of `Store.apply`: other ones need a new feature level.
 from __future__ import annotations
 
 import heapq
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
 from copy import deepcopy
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Final, NamedTuple
 
 from swarmlet.api import pb
@@ -42,6 +42,9 @@ class History:
         self._by_clients: deque[Record] = deque(maxlen=CLIENT_RECORDS_MAX)
         self._own: deque[Record] = deque(maxlen=OWN_RECORDS_MAX)
         self._revisions: dict[str, tuple[bytes, ...]] = {}
+        self._versions: dict[str, tuple[frozenset[str], ...]] = {}
+        """The ids of the secrets and configs in each revision that a service can go back to."""
+        self._version_counts: Counter[str] = Counter()
         self.last_index = 0
         """Of the newest record."""
         self.dropped_index = 0
@@ -63,6 +66,10 @@ class History:
 
     def has_revisions(self, service_id: str) -> bool:
         return service_id in self._revisions
+
+    def refers_to(self, version_id: str) -> bool:
+        """Whether a revision uses this version of a secret or config."""
+        return version_id in self._version_counts
 
     def service_ids(self) -> list[str]:
         return list(self._revisions)
@@ -92,6 +99,7 @@ class History:
                 written[service.id] = service
                 if change.kind == pb.CHANGE_KIND_DELETE:
                     self._revisions.pop(service.id, None)
+                    self._release(self._versions.pop(service.id, ()))
         for revision in map(deepcopy, transaction.revisions):
             if not revision.HasField("spec"):
                 revision.spec.CopyFrom(written[revision.service_id].spec)
@@ -108,10 +116,29 @@ class History:
     def add_revision(self, revision: pb.ServiceRevision) -> None:
         earlier = self._revisions.get(revision.service_id, ())
         self._revisions[revision.service_id] = (*earlier, _encoded(revision))[-REVISIONS_KEPT:]
+        added = version_ids(revision.spec.task_template)
+        versions = (*self._versions.get(revision.service_id, ()), added)
+        self._version_counts.update(added)
+        self._versions[revision.service_id] = versions[-REVISIONS_SHOWN:]
+        self._release(versions[:-REVISIONS_SHOWN])
+
+    def _release(self, dropped: Iterable[frozenset[str]]) -> None:
+        for version_id in chain.from_iterable(dropped):
+            self._version_counts[version_id] -= 1
+            if not self._version_counts[version_id]:
+                del self._version_counts[version_id]
 
     def snapshot(self) -> Iterator[pb.StoreSnapshot]:
         """A consistent copy, cheap to take, in parts of one entry. It may be iterated in a thread."""
         return _parts([*self._by_clients, *self._own], list(self._revisions.values()))
+
+
+def version_ids(template: pb.TaskSpec) -> frozenset[str]:
+    """The ids of the secrets and configs that tasks of this spec get."""
+    container = template.container_spec
+    return frozenset(
+        chain((each.secret_id for each in container.secrets), (each.config_id for each in container.configs))
+    )
 
 
 def _parts(records: list[Record], revisions: list[tuple[bytes, ...]]) -> Iterator[pb.StoreSnapshot]:

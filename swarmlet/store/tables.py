@@ -276,12 +276,12 @@ class Tables:
         self.secrets = Table(
             pb.Secret,
             unique_name=lambda s: "" if s.replaced_by else s.spec.name,
-            indexes={"name": lambda s: [s.spec.name]},
+            indexes={"name": lambda s: [s.spec.name], "replaced": lambda s: [True] if s.replaced_by else []},
         )
         self.configs = Table(
             pb.Config,
             unique_name=lambda c: "" if c.replaced_by else c.spec.name,
-            indexes={"name": lambda c: [c.spec.name]},
+            indexes={"name": lambda c: [c.spec.name], "replaced": lambda c: [True] if c.replaced_by else []},
         )
         self.certificates = Table(
             pb.Certificate,

@@ -1056,14 +1056,21 @@ class UpdateConfigRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     FROM_STACK_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    DEFERRED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     config_id: _builtins.str
     version: _builtins.int
     from_stack: _builtins.bool
-    """Whether a stack is being deployed. Then data that was changed outside the stack is replaced only with force."""
+    """Whether a stack is being deployed. Then data that was changed outside the stack is replaced only with force,
+    and from feature level 4 on the stack's own services are left to the deployment.
+    """
     force: _builtins.bool
     @_builtins.property
     def spec(self) -> _specs_pb2.ConfigSpec: ...
+    @_builtins.property
+    def deferred_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These keep their version: the caller updates them later."""
+
     def __init__(
         self,
         *,
@@ -1073,10 +1080,11 @@ class UpdateConfigRequest(_message.Message):
         spec: _specs_pb2.ConfigSpec | None = ...,
         from_stack: _builtins.bool = ...,
         force: _builtins.bool = ...,
+        deferred_service_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1299,6 +1307,7 @@ class UpdateSecretRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     FROM_STACK_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    DEFERRED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     secret_id: _builtins.str
     version: _builtins.int
@@ -1307,6 +1316,8 @@ class UpdateSecretRequest(_message.Message):
     force: _builtins.bool
     @_builtins.property
     def spec(self) -> _specs_pb2.SecretSpec: ...
+    @_builtins.property
+    def deferred_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1316,10 +1327,11 @@ class UpdateSecretRequest(_message.Message):
         spec: _specs_pb2.SecretSpec | None = ...,
         from_stack: _builtins.bool = ...,
         force: _builtins.bool = ...,
+        deferred_service_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,7 +1,7 @@
 """Configs and secrets: a name, labels, data that never changes, and services that use it.
 
-New data is a new object that takes over the name: a service refers to one object by id, so its previous
-spec still means the old data. Anyone who may read the cluster may read the data of configs; no response
+New data is a new object that takes over the name: a service refers to one object by id, so its earlier
+revisions still mean the old data. Anyone who may read the cluster may read the data of configs; no response
 ever contains that of secrets.
 """
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument
+from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
@@ -163,7 +164,7 @@ def _change(
     *,
     new_id: str,
 ) -> None:
-    """Changes the labels; other data makes a new version, to which all services that use it are updated.
+    """Changes the labels; other data makes a new version, to which its services are updated, unless deferred.
 
     Data and a template driver that the request leaves out stay, but a driver without a name removes the
     present one; labels are always replaced. Raises Conflict when the request's version is not the present
@@ -173,7 +174,7 @@ def _change(
     if found.version.index != request.version or found.replaced_by:
         raise Conflict("update out of sequence")
     latest = deepcopy(found)
-    _take_up(latest.spec, request.spec)
+    _apply_request(latest.spec, request.spec)
     validate_content(latest.spec)
     if table.kind == "secret":
         check_secret_change(transaction.view, latest.spec.name, latest.spec.data)
@@ -184,7 +185,7 @@ def _change(
         latest.changed_outside_stack = False
     elif has_new_data and STACK_LABEL in found.spec.labels:
         latest.changed_outside_stack = True
-    if (latest.spec.data, latest.spec.templating) != (found.spec.data, found.spec.templating):
+    if _content(latest) != _content(found):
         # Both are written at once, and each may be nearly as large as a transaction.
         transaction.bytes_max = 2 * TRANSACTION_BYTES_MAX
         with transaction.edit(found) as replaced:
@@ -194,8 +195,12 @@ def _change(
     elif latest != found:
         transaction.update(latest)
     if latest.id == new_id or request.spec.data:
-        earlier = {version.id for version in table.find("name", found.spec.name)} - {latest.id}
+        earlier = {
+            each.id for each in table.find("name", found.spec.name) if _content(each) != _content(latest)
+        }
         for service in _users(transaction.view, table.kind, earlier):
+            if _is_deferred(transaction.view, service, request):
+                continue
             try:
                 store_changed(transaction, _with_latest(service, table.kind, earlier, latest.id))
             except FailedPrecondition as error:
@@ -204,7 +209,24 @@ def _change(
                 ) from None
 
 
-def _take_up(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.SecretSpec) -> None:
+def _content(version: pb.Secret | pb.Config) -> tuple[bytes, pb.Driver]:
+    return version.spec.data, version.spec.templating
+
+
+def _is_deferred(
+    view: Tables, service: pb.Service, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest
+) -> bool:
+    """Whether the caller updates the service itself, together with the rest of its spec."""
+    if service.id in request.deferred_service_ids:
+        return True
+    # Docker's client and earlier versions name none, but update the stack's services next. The stack
+    # editor of an earlier manager does not.
+    stack = request.spec.labels.get(STACK_LABEL)
+    is_own = request.from_stack and stack is not None and service.spec.labels.get(STACK_LABEL) == stack
+    return is_own and view.feature_level >= DEFERRED_DATA_LEVEL
+
+
+def _apply_request(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.SecretSpec) -> None:
     if requested.name not in ("", spec.name):
         raise InvalidArgument(f"{spec.name} cannot be renamed: create another one")
     spec.labels.clear()

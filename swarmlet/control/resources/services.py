@@ -9,7 +9,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import constraint_warnings
 from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
+from swarmlet.api.features import DEFERRED_DATA_LEVEL, DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
@@ -127,6 +127,8 @@ class Services(ControlBase):
                 changed = self._rolled_back(view, current)
             else:
                 changed = with_spec(current, updated_spec(view, current, request.spec))
+                if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
+                    changed.previous_spec.CopyFrom(current.previous_spec)
             if changed == current:
                 return
             if is_job(changed.spec.mode) and changed.spec != current.spec:
@@ -275,8 +277,6 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
             state == pb.UPDATE_STATE_PAUSED
             or is_held_back(current)
             or (goes_on and state == pb.UPDATE_STATE_UPDATING)
-            # A stack's configs are updated just before its services: a rollback undoes both.
-            or (state in _NOT_DONE and _differ_in_data_alone(current.previous_spec, current.spec))
         )
         if not (is_unproven and current.HasField("previous_spec") and current.previous_spec != spec):
             # Otherwise, a rollback leads to what ran before, not to a spec that has just failed or still may.
@@ -287,6 +287,19 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         changed.spec.CopyFrom(spec)
         changed.spec_version.index = current.spec_version.index + 1
     return changed
+
+
+def _completes_data_update(current: pb.Service, changed: pb.Service) -> bool:
+    """Whether the change follows new data that is still being rolled out, so that a rollback undoes both.
+
+    Docker's client deploys a stack in these two steps.
+    """
+    return (
+        current.update_status.state in _NOT_DONE
+        and changed.spec not in (current.spec, current.previous_spec)
+        and not _differ_in_mode_alone(changed.spec, current.spec)
+        and _differ_in_data_alone(current.previous_spec, current.spec)
+    )
 
 
 def _differ_in_mode_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:

@@ -23,6 +23,7 @@ from swarmlet.manager.orchestrator.rollout import NO_NODE_MAX, roll_back
 from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.registry.reference import ImageReference
+from swarmlet.store.authors import acting_as, current_author
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -164,7 +165,11 @@ def _fail(tx: Transaction, s: PlanContext, reason: str, output: str = "") -> Non
         roll_back(s, message)(tx)
     current = tx.get(pb.Service, service.id)
     assert current is not None
-    with tx.edit(current) as changed:
+    # The last edit of an object names the author.
+    with (
+        acting_as(tx.author_of(current) if current != service else current_author()),
+        tx.edit(current) as changed,
+    ):
         changed.gate.ClearField("step_task_id")
         changed.update_status.output = output
         if changed.update_status.state == pb.UPDATE_STATE_UPDATING:

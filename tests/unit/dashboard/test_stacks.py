@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.dashboard import dependencies, stacks, worker
 from swarmlet.dashboard.request_context import PARTS
@@ -21,7 +22,7 @@ OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 
 
 def the_pages(*objects):
-    return dashboard.the_pages(a_cluster(), *objects)
+    return dashboard.the_pages(a_cluster(feature_level=FEATURE_LEVEL), *objects)
 
 
 def in_stack(service: pb.Service) -> pb.Service:
@@ -84,6 +85,35 @@ async def test_a_config_in_the_file_is_stored_anew_and_its_services_have_it() ->
         (used,) = specs(pages)["shop_web"].task_template.container_spec.configs
         stored = pages.desk.store.view.configs.get(used.config_id)
         assert stored is not None and stored.spec.data == b"listen 81;"
+
+
+async def test_after_a_rollback_the_file_has_the_old_config_and_other_edits_keep_it() -> None:
+    config = a_config("shop_site", b"listen 80;")
+    config.spec.labels[STACK_LABEL] = "shop"
+    web = in_stack(a_service("shop_web"))
+    reference = web.spec.task_template.container_spec.configs.add(
+        config_id=config.id, config_name="shop_site"
+    )
+    reference.file.name, reference.file.uid, reference.file.gid = "/site.conf", "0", "0"
+    async with the_pages(web, config) as pages:
+        await pages.log_in(**OPERATOR)
+        view = pages.desk.store.view
+
+        async def edit(*pairs: tuple[str, str]) -> tuple[str, bytes]:
+            base = text = (await pages.get("/api/stack/shop"))[1]["file"]
+            for old, new in pairs:
+                assert old in text
+                text = text.replace(old, new)
+            assert (await pages.act("stack deploy", id="shop", base=base, file=text))[0] == 200
+            container = specs(pages)["shop_web"].task_template.container_spec
+            return container.image, view.configs.get(container.configs[0].config_id).spec.data
+
+        assert await edit(("image:1", "image:2"), ("listen 80", "listen 81")) == ("image:2", b"listen 81;")
+        assert len(view.history.revisions_of(web.id)) == 2
+        assert (await pages.act("service rollback", id=web.id))[0] == 200
+
+        assert await edit(("image:1", "image:3")) == ("image:3", b"listen 80;")
+        assert await edit(("listen 80", "listen 82")) == ("image:3", b"listen 82;")
 
 
 async def test_a_port_passes_from_one_service_to_another() -> None:

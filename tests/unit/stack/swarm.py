@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from functools import partial
 
 from swarmlet.api import pb
@@ -50,6 +51,21 @@ class Swarm(Cluster):
         asyncio.run(Deployment(self._stack_plan(stack, prune)[0], self.call, _AllUp()).run())
         self.run(seconds)
 
+    def deploy_in_order(self, stack: Stack, *, is_interrupted: bool = False) -> list[str]:
+        """Waits for dependencies, as commands do; returns the keys of the services that were refused."""
+        plan = self._stack_plan(stack, prune=False)[0]
+        deployment = Deployment(plan, self.call, _Waiting(self, is_interrupted))
+        with suppress(InterruptedError):
+            asyncio.run(deployment.run())
+        self.run(SETTLE_SECONDS)
+        return list(deployment.refused)
+
+    def ask(self, operation: str, **fields):
+        """Calls control, and lets the cluster settle."""
+        response = asyncio.run(self.call(operation, **fields))
+        self.run(SETTLE_SECONDS)
+        return response
+
     def _stack_plan(self, stack: Stack, prune: bool) -> tuple[Plan, State]:
         state = asyncio.run(read_state(self.call, stack))
         unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
@@ -78,3 +94,30 @@ class _AllUp:
     def failure(self, key: str) -> None: ...
 
     async def wait(self, is_enough) -> None: ...
+
+
+class _Waiting(_AllUp):
+    """A `Progress` that lets the cluster settle, or is interrupted at its first wait."""
+
+    def __init__(self, swarm: Swarm, is_interrupted: bool) -> None:
+        self._swarm, self._is_interrupted = swarm, is_interrupted
+        self._followed: dict[str, pb.Service] = {}
+        self._settled: dict[str, bool] = {}
+
+    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        self._followed[key] = service
+
+    def is_up(self, key: str) -> bool:
+        return self._settled.get(key, False)
+
+    def failure(self, key: str):
+        return None if self._settled.get(key, True) else ""
+
+    async def wait(self, is_enough) -> None:
+        if self._is_interrupted:
+            raise InterruptedError
+        self._swarm.run(SETTLE_SECONDS)
+        for key, asked in self._followed.items():
+            now = self._swarm.service(asked.spec.name)
+            is_paused = now.update_status.state == pb.UPDATE_STATE_PAUSED
+            self._settled[key] = now.spec_version == asked.spec_version and not is_paused

@@ -1,0 +1,160 @@
+"""A deployment changes each service once: image, configs and secrets together, after its gates."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.store.history import REVISIONS_SHOWN
+from tests.unit.stack.releases import SHOP, RecordingSwarm, shop
+
+FIRST = ["app:1 site1 pw1"] * 3
+
+
+@pytest.fixture
+def swarm():
+    with RecordingSwarm() as swarm:
+        swarm.deploy_in_order(shop(1))
+        swarm.new_tasks()
+        yield swarm
+
+
+def test_image_config_and_secret_change_together_in_the_order_of_the_dependencies(swarm) -> None:
+    swarm.deploy_in_order(shop(2))
+
+    assert swarm.new_tasks() == [
+        ("db", "db:1 pw2"),
+        ("web.pre_start", "done:1 site2 pw2"),
+        *[("web", "app:2 site2 pw2")] * 3,
+        ("worker", "app:2 site2"),
+    ]
+    assert [len(swarm.revisions(key)) for key in ("db", "web", "worker")] == [2, 2, 2]
+
+
+def test_a_service_whose_dependency_fails_keeps_its_data_until_the_deployment_is_finished(swarm) -> None:
+    assert swarm.deploy_in_order(shop(2, STEP="crash:1")) == ["worker"]
+    swarm.new_tasks()
+    swarm.change_leader()
+    for key in ("web", "worker"):
+        swarm.report(swarm.running(f"shop_{key}")[0], pb.TASK_STATE_FAILED)
+    swarm.run(60)
+
+    assert sorted(swarm.new_tasks()) == [("web", "app:1 site1 pw1"), ("worker", "app:1 site1")]
+
+    swarm.deploy_in_order(shop(2))
+    assert swarm.runs("web") + swarm.runs("worker") == [*["app:2 site2 pw2"] * 3, "app:2 site2"]
+
+
+def test_a_paused_update_is_resumed_only_once_its_dependencies_are_up(swarm) -> None:
+    swarm.deploy_in_order(shop(2, STEP="crash:1"))
+    swarm.new_tasks()
+
+    assert swarm.deploy_in_order(shop(2, STEP="crash:1", DB="missing:1")) == ["web", "worker"]
+    assert {name for name, _ in swarm.new_tasks()} == {"db"}
+
+
+def test_deploying_the_old_file_after_a_failure_replaces_no_task_that_had_kept_its_data(swarm) -> None:
+    swarm.deploy_in_order(shop(2, STEP="crash:1", PW="pw1", ON_FAILURE="rollback"))
+    swarm.new_tasks()
+
+    assert [change.name for change in swarm.preview(shop(1)).changes] == ["shop_site"]
+    swarm.deploy_in_order(shop(1))
+
+    assert swarm.new_tasks() == []
+    assert swarm.preview(shop(1)).changes == []
+
+
+def test_an_interrupted_deployment_is_finished_by_the_next_also_for_services_outside_the_file(swarm) -> None:
+    without_worker = shop(2, SHOP.replace("  worker:", "  # worker:"))
+
+    swarm.deploy_in_order(without_worker, is_interrupted=True)
+    assert swarm.new_tasks() == [("db", "db:1 pw2")]
+
+    left = swarm.preview(without_worker, prune=False).changes
+    assert [(each.name, each.after) for each in left] == [
+        ("shop_web", ["shop_db"]),
+        ("shop_worker", ["shop_web"]),
+    ]
+    swarm.deploy_in_order(without_worker)
+    assert swarm.new_tasks()[-2:] == [("web", "app:2 site2 pw2"), ("worker", "app:1 site2")]
+
+
+def test_every_kind_of_rollback_brings_image_and_data_back(swarm) -> None:
+    swarm.deploy_in_order(shop(2, IMAGE="crash:2", ON_FAILURE="rollback"))
+    assert swarm.runs("web") == FIRST
+
+    swarm.deploy_in_order(shop(3))
+    swarm.update("web", rollback="previous")
+    assert swarm.runs("web") == FIRST
+
+    for version in (4, 5, 6):
+        swarm.deploy_in_order(shop(version))
+    swarm.update("web", rollback="revision", revision=1)
+    assert swarm.runs("web") == FIRST
+
+
+def test_a_rollback_undoes_one_deployment_also_of_a_service_without_tasks(swarm) -> None:
+    text = SHOP.replace("depends_on: [web]", "deploy: {replicas: 0}")
+    swarm.deploy_in_order(shop(1, text))
+    swarm.deploy_in_order(shop(1, text, SITE="site2"))
+    before = swarm.service("shop_worker").spec
+    swarm.deploy_in_order(shop(2, text))
+
+    swarm.update("worker", rollback="previous")
+
+    assert swarm.service("shop_worker").spec == before
+
+
+def test_data_is_kept_as_long_as_a_revision_refers_to_it(swarm) -> None:
+    last = REVISIONS_SHOWN + 2
+    for version in range(2, last + 1):
+        swarm.deploy_in_order(shop(version))
+
+    assert {each.spec.data.decode() for each in swarm.view.configs} == {
+        f"site{n}" for n in range(3, last + 1)
+    }
+
+    for key in ("web", "worker"):
+        swarm.ask("remove_service", service_id=f"shop_{key}")
+    assert [each.spec.data.decode() for each in swarm.view.configs] == [f"site{last}"]
+    assert len(swarm.view.secrets) == REVISIONS_SHOWN
+
+
+def test_dockers_client_which_stores_data_first_changes_no_service_with_it(swarm) -> None:
+    swarm.update_data("config", "shop_site", "site2", from_stack=True)
+
+    assert swarm.new_tasks() == []
+
+
+def test_below_the_feature_level_a_deployment_warns_and_a_new_leader_still_changes_once(swarm) -> None:
+    def lower(transaction) -> None:
+        with transaction.edit(transaction.view.cluster()) as cluster:
+            cluster.feature_level = 3
+
+    # A manager that knows no higher level keeps the swarm at it.
+    old = pb.Node(id="old", manager_status=pb.ManagerStatus(addr="old:2377"))
+    old.spec.role, old.description.feature_level = pb.NODE_ROLE_MANAGER, 3
+    swarm.add(old)
+    swarm.commit(lower)
+
+    assert "if the leader runs an older version" in swarm.preview(shop(2)).warnings[0]
+    swarm.deploy_in_order(shop(2))
+
+    assert swarm.view.feature_level == 3
+    assert {given for name, given in swarm.new_tasks() if name == "web"} == {"app:2 site2 pw2"}
+
+
+def test_the_rollback_after_a_failed_step_is_recorded_as_automatic(swarm) -> None:
+    swarm.deploy_in_order(shop(2, STEP="crash:1", ON_FAILURE="rollback"))
+
+    assert swarm.revisions("web")[-1].author.name == "auto-rollback"
+
+
+def test_force_is_recorded_only_when_data_is_overwritten(swarm) -> None:
+    swarm.deploy_in_order(shop(2))
+
+    events = [record.event() for record in swarm.view.history.records_after(0)]
+    assert {each.attributes.get("options", "") for each in events if each.type == "secret"} == {
+        "",
+        "from_stack",
+    }
