@@ -76,6 +76,35 @@ def revision_digest(spec: pb.ServiceSpec) -> bytes:
     return sha256(json.dumps([parts, ports], sort_keys=True).encode()).digest()
 
 
+def is_rotation(service: pb.Service, spec: pb.ServiceSpec) -> bool:
+    """Whether `spec` has only other data of secrets than a revision that has passed its pre_start steps.
+
+    The steps are not run again for that: the database that they need may be restarting for the same secret.
+    """
+    gate, digest = service.gate, revision_digest(service.spec)
+    return (
+        gate.stage != pb.ROLLOUT_STAGE_PRE_START
+        and digest in (gate.digest, gate.rotation_digest)
+        and digest != revision_digest(spec)
+        and revision_digest(_without_secret_ids(service.spec)) == revision_digest(_without_secret_ids(spec))
+    )
+
+
+def without_version_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    """A copy that is the same for all data of its secrets and configs."""
+    copy = _without_secret_ids(spec)
+    for config in copy.task_template.container_spec.configs:
+        config.ClearField("config_id")
+    return copy
+
+
+def _without_secret_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    copy = deepcopy(spec)
+    for secret in copy.task_template.container_spec.secrets:
+        secret.ClearField("secret_id")
+    return copy
+
+
 def has_gates(spec: pb.ServiceSpec) -> bool:
     return bool(spec.canary.tasks or spec.pre_start.steps)
 

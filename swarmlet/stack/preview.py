@@ -13,9 +13,11 @@ from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.control.difference import Difference, differences
+from swarmlet.control.resources.revisions import network_names
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.plan import PayloadChange, Plan, is_paused
 from swarmlet.stack.state import Cluster, State, read_service_state
@@ -94,7 +96,14 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
     if not current.HasField("previous_spec"):
         raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
-    spec = checked_update(state, current, current.previous_spec, is_rollback=True)
+    previous, present = deepcopy(current.previous_spec), {each.id for each in state.networks.values()}
+    gone = [each for each in previous.task_template.networks if each.target not in present]
+    if gone and state.cluster.feature_level >= DEPLOYMENTS_LEVEL:
+        # A network that has the name now takes its place.
+        names = network_names((await cluster("list_revisions", reference=current.id)).revisions)
+        for attachment in gone:
+            attachment.target = names.get(attachment.target, attachment.target)
+    spec = checked_update(state, current, previous, is_rollback=True)
     return await _of_services(cluster, [_Target(current, spec, is_rollback=True)], state)
 
 
@@ -182,14 +191,14 @@ async def _of_services(
     return Preview(changes, list(dict.fromkeys(warnings)))
 
 
-def _of_service(target: _Target, network_names: Mapping[str, str]) -> Change:
+def _of_service(target: _Target, networks: Mapping[str, str]) -> Change:
     """Without an action if nothing happens to the service."""
     current, spec = target.current, target.spec
     if spec is None:
         assert current is not None
         return Change(REMOVE, "service", current.spec.name)
-    before = None if current is None else _readable(current.spec, network_names)
-    settings = differences(before, _readable(spec, network_names))
+    before = None if current is None else _readable(current.spec, networks)
+    settings = differences(before, _readable(spec, networks))
     if current is None or settings:
         return Change(
             CREATE if current is None else UPDATE, "service", spec.name, settings, after=target.after
@@ -197,10 +206,10 @@ def _of_service(target: _Target, network_names: Mapping[str, str]) -> Change:
     return Change(RESUME if is_paused(current) else "", "service", spec.name, after=target.after)
 
 
-def _readable(stored: pb.ServiceSpec, network_names: Mapping[str, str]) -> pb.ServiceSpec:
+def _readable(stored: pb.ServiceSpec, networks: Mapping[str, str]) -> pb.ServiceSpec:
     spec = deepcopy(stored)
     for attachment in spec.task_template.networks:
-        attachment.target = network_names.get(attachment.target, attachment.target)
+        attachment.target = networks.get(attachment.target, attachment.target)
     container = spec.task_template.container_spec
     container.ClearField("pull_auth")
     for secret in container.secrets:

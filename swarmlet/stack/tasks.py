@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.jobs import is_job, schedule_of
-from swarmlet.api.revision import Revision, has_gates, revision_digest
+from swarmlet.api.revision import Revision, has_gates, is_rotation, revision_digest
 from swarmlet.api.routes.router import availability_for
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 
@@ -142,7 +142,8 @@ def add_gates(changes: TaskChanges, current: pb.Service | None, spec: pb.Service
     if digest == gate.stable_digest or not (is_new or gate.stage):
         return
     if is_new:
-        changes.pre_start_steps = len(spec.pre_start.steps)
+        is_exempt = current is not None and is_rotation(current, spec)
+        changes.pre_start_steps = 0 if is_exempt else len(spec.pre_start.steps)
     elif gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         changes.pre_start_steps = len(spec.pre_start.steps) - gate.step
     slots = len(changes.kept) + len(changes.replaced) + len(changes.created)

@@ -1519,6 +1519,26 @@ class RolloutGate(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RotatedSecretsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
@@ -1527,6 +1547,9 @@ class RolloutGate(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     STEP_TASK_ID_FIELD_NUMBER: _builtins.int
     HELD_AT_FIELD_NUMBER: _builtins.int
+    ROTATION_DIGEST_FIELD_NUMBER: _builtins.int
+    ROTATED_SECRETS_FIELD_NUMBER: _builtins.int
+    KEEPS_CANARIES_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     """Identifies that spec's revision; scaling does not change it."""
     stage: Global___RolloutStage.ValueType
@@ -1534,6 +1557,10 @@ class RolloutGate(_message.Message):
     step: _builtins.int
     """The index of the pre_start step that is due, and its task once it has one."""
     step_task_id: _builtins.str
+    rotation_digest: _builtins.bytes
+    """The digest of a revision that has only other data of secrets than one that has passed its steps."""
+    keeps_canaries: _builtins.bool
+    """Canaries that were held are getting new data. If that fails, it is no reason to roll their image back."""
     @_builtins.property
     def spec_version(self) -> Global___Version:
         """The spec that the orchestrator has seen last. No task is made of a later one."""
@@ -1548,6 +1575,10 @@ class RolloutGate(_message.Message):
     def held_at(self) -> _timestamp_pb2.Timestamp:
         """When the hold began; absent until the canaries have run for the first time."""
 
+    @_builtins.property
+    def rotated_secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """From old ids to new ones: the secrets that the stable revision and its tasks are still to get."""
+
     def __init__(
         self,
         *,
@@ -1559,10 +1590,13 @@ class RolloutGate(_message.Message):
         step: _builtins.int = ...,
         step_task_id: _builtins.str = ...,
         held_at: _timestamp_pb2.Timestamp | None = ...,
+        rotation_digest: _builtins.bytes = ...,
+        rotated_secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        keeps_canaries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held_at", b"held_at", "spec_version", b"spec_version", "stable", b"stable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "held_at", b"held_at", "spec_version", b"spec_version", "stable", b"stable", "stable_digest", b"stable_digest", "stage", b"stage", "step", b"step", "step_task_id", b"step_task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "held_at", b"held_at", "keeps_canaries", b"keeps_canaries", "rotated_secrets", b"rotated_secrets", "rotation_digest", b"rotation_digest", "spec_version", b"spec_version", "stable", b"stable", "stable_digest", b"stable_digest", "stage", b"stage", "step", b"step", "step_task_id", b"step_task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ read.
 from __future__ import annotations
 
 import sys
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,7 +29,7 @@ from swarmlet.cli.values import natural_key
 from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from swarmlet.cli.client import Client
 
@@ -114,8 +114,8 @@ def _add_update(group: Group, word: str) -> None:
         help=f"""Give a {word} new content or labels, and update the services that use it
 
         Each service is updated to new content as its update configuration says; `service rollback`
-        goes back to the old content. Waits until all have converged, unless --detach is given.
-        Labels alone change no service.
+        goes back to the old content. Services with pre_start are updated once the others have converged.
+        With --detach all are updated at once, and the command does not wait. Labels alone change no service.
         """,
     )
     @BoolFlag.option(
@@ -151,7 +151,8 @@ def _add_update(group: Group, word: str) -> None:
                 current.spec.labels.pop(label, None)
 
         client = options.connect()
-        response = client.update(_kind(word), reference, edit)
+        later = _users_with_steps(client, word, reference) if data and not detach else []
+        response = client.update(_kind(word), reference, edit, deferred_service_ids=[s.id for s in later])
         click.echo(reference)
         updated = getattr(response, word)
         if data and updated.changed_outside_stack:
@@ -162,7 +163,12 @@ def _add_update(group: Group, word: str) -> None:
                 err=True,
             )
         if data and not detach:
-            _wait_for_users(client, response.service_ids, wait_timeout, quiet=quiet)
+            first = set(response.service_ids)
+            with _naming_left(later):
+                _wait_for_users(client, sorted(first), wait_timeout, quiet=quiet)
+            if later:
+                response = client.update(_kind(word), updated.spec.name, edit)
+                _wait_for_users(client, sorted(set(response.service_ids) - first), wait_timeout, quiet=quiet)
 
 
 def _add_rm(group: Group, word: str) -> None:
@@ -192,6 +198,35 @@ def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
     }
     # Configs have no driver.
     return {**row, "Driver": found.spec.driver.name} if isinstance(found.spec, pb.SecretSpec) else row
+
+
+def _users_with_steps(client: Client, word: str, reference: str) -> list[pb.Service]:
+    """The services with pre_start that use the object, if there are others too: they may need those."""
+    found: Any = client.get(_kind(word), reference)
+
+    def uses(service: pb.Service) -> bool:
+        references = getattr(service.spec.task_template.container_spec, f"{word}s")
+        return any(getattr(each, f"{word}_name") == found.spec.name for each in references)
+
+    users = list(filter(uses, client.find(pb.Service)))
+    with_steps = [service for service in users if service.spec.pre_start.steps]
+    return with_steps if len(with_steps) < len(users) else []
+
+
+@contextmanager
+def _naming_left(services: Sequence[pb.Service]) -> Iterator[None]:
+    """Adds to a failure or an interruption which services still have the old data."""
+    left = f"Not updated: {', '.join(sorted(each.spec.name for each in services))}. Run the command again"
+    try:
+        yield
+    except CliError as error:
+        if not services:
+            raise
+        raise CliError(f"{error}\n{left}") from None
+    except click.exceptions.Exit:
+        if services:
+            click.echo(left)
+        raise
 
 
 def _wait_for_users(

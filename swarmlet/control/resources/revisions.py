@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+from copy import deepcopy
 from typing import Final
 
 from swarmlet.api import pb
@@ -48,7 +50,7 @@ def new_revisions(
     added = [] if old is None or view.history.has_revisions(old.id) else _initial_revisions(view, old)
     if old is not None and is_same_revision(old.spec, service.spec):
         return added
-    earlier = added or view.history.revisions_of(service.id)
+    earlier = deepcopy(added) or view.history.revisions_of(service.id)
     revision = pb.ServiceRevision(
         service_id=service.id,
         number=earlier[-1].number + 1 if earlier else 1,
@@ -61,6 +63,8 @@ def new_revisions(
         status.state == pb.UPDATE_STATE_ROLLBACK_STARTED and old is not None and status != old.update_status
     )
     if revision.is_rollback:
+        for each in earlier:
+            rejoin_networks(view, each.spec, each.network_names)
         same = [each.number for each in earlier if is_same_revision(each.spec, service.spec)]
         revision.restores = update.revision if update.revision in same else max(same, default=0)
     return [*added, revision]
@@ -82,12 +86,33 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
             'for "swarmlet service update"'
         )
     spec = revision.spec
+    rejoin_networks(view, spec, revision.network_names)
     scale_like(spec.mode, service.spec.mode)
     container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
     if present.pull_auth and have_same_registry(container.image, present.image):
         # The revision's own may have expired.
         container.pull_auth = present.pull_auth
     return spec
+
+
+def network_names(revisions: Iterable[pb.ServiceRevision]) -> dict[str, str]:
+    """By id, also of networks that were removed since."""
+    return {key: name for revision in revisions for key, name in revision.network_names.items()}
+
+
+def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]) -> str:
+    """Replaces removed networks in an earlier spec by those that have their `names` now.
+
+    Returns which are missing, as a reason; empty if none is.
+    """
+    gone = []
+    for attachment in (*spec.task_template.networks, *spec.networks):
+        name = names.get(attachment.target, attachment.target)
+        if (network := view.networks.get(attachment.target) or view.networks.by_name(name)) is None:
+            gone.append(f"network {name} was removed")
+        else:
+            attachment.target = network.id
+    return ", ".join(gone)
 
 
 def _obstacle(view: Tables, revision: pb.ServiceRevision) -> str:
@@ -102,12 +127,8 @@ def _obstacle(view: Tables, revision: pb.ServiceRevision) -> str:
         for object_id, name in references.items()
         if table.get(object_id) is None
     ]
-    gone += (
-        f"network {revision.network_names.get(network_id, network_id)} was removed"
-        for network_id in _network_ids(revision.spec)
-        if view.networks.get(network_id) is None
-    )
-    return ", ".join(gone)
+    gone.append(rejoin_networks(view, deepcopy(revision.spec), revision.network_names))
+    return ", ".join(filter(None, gone))
 
 
 def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:

@@ -13,13 +13,25 @@ from swarmlet.api.features import DEFERRED_DATA_LEVEL, DEPLOYMENTS_LEVEL, IPV6_P
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
-from swarmlet.api.revision import is_held_back, is_unseen, release
+from swarmlet.api.revision import (
+    is_held_back,
+    is_rotation,
+    is_unseen,
+    release,
+    revision_digest,
+    without_version_ids,
+)
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
-from swarmlet.control.resources.revisions import spec_of_revision
+from swarmlet.control.resources.revisions import (
+    network_names,
+    rejoin_networks,
+    revisions_of,
+    spec_of_revision,
+)
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.ports import check_ports
@@ -197,7 +209,8 @@ class Services(ControlBase):
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
         previous = spec or deepcopy(current.previous_spec)
-        # A network may have been removed since.
+        if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):
+            raise NotFound(f"service {current.spec.name} cannot be rolled back: {gone}")
         resolve_networks(view, previous)
         changed = with_spec(current, previous)
         note_rollback(changed, current.spec)
@@ -284,6 +297,8 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         elif goes_on and spec.mode != current.spec.mode:
             # Scaling a service while it is updated is not undone with the update.
             changed.previous_spec.mode.CopyFrom(spec.mode)
+        if current.HasField("gate"):
+            _note_new_data(changed.gate, current, spec)
         changed.spec.CopyFrom(spec)
         changed.spec_version.index = current.spec_version.index + 1
     return changed
@@ -298,7 +313,7 @@ def _completes_data_update(current: pb.Service, changed: pb.Service) -> bool:
         current.update_status.state in _NOT_DONE
         and changed.spec not in (current.spec, current.previous_spec)
         and not _differ_in_mode_alone(changed.spec, current.spec)
-        and _differ_in_data_alone(current.previous_spec, current.spec)
+        and without_version_ids(current.previous_spec) == without_version_ids(current.spec)
     )
 
 
@@ -308,15 +323,28 @@ def _differ_in_mode_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     return one.mode != other.mode and scaled == other
 
 
-def _differ_in_data_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    """Whether they use other versions of the same secrets and configs, and are the same apart from that."""
-    one, other = deepcopy(one), deepcopy(other)
-    for spec in (one, other):
-        for secret in spec.task_template.container_spec.secrets:
-            secret.ClearField("secret_id")
-        for config in spec.task_template.container_spec.configs:
-            config.ClearField("config_id")
-    return one == other
+def _note_new_data(gate: pb.RolloutGate, current: pb.Service, spec: pb.ServiceSpec) -> None:
+    """Tells the orchestrator whether the revision of `spec` differs from the present one in data alone."""
+    if revision_digest(spec) == revision_digest(current.spec):
+        return
+    is_data = revision_digest(without_version_ids(spec)) == revision_digest(without_version_ids(current.spec))
+    gate.keeps_canaries = is_data and (gate.HasField("held_at") or gate.keeps_canaries)
+    gate.rotation_digest = revision_digest(spec) if is_rotation(current, spec) else b""
+    if not is_data:
+        gate.ClearField("rotated_secrets")
+        return
+    if not is_held_back(current) or not (gate.rotation_digest or gate.rotated_secrets):
+        return
+    # Only secrets that the stable revision shares with the canaries: others are part of their release.
+    shared = {each.secret_id for each in gate.stable.spec.container_spec.secrets}
+    before, after = (each.task_template.container_spec.secrets for each in (current.spec, spec))
+    rotated = dict(gate.rotated_secrets)
+    for old, new in zip(before, after, strict=True):
+        earlier = [key for key, value in rotated.items() if value == old.secret_id]
+        earlier += [old.secret_id] * (old.secret_id in shared)
+        rotated |= dict.fromkeys(earlier, new.secret_id)
+    gate.ClearField("rotated_secrets")
+    gate.rotated_secrets.update({old_id: new_id for old_id, new_id in rotated.items() if old_id != new_id})
 
 
 def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:

@@ -68,12 +68,14 @@ def _begin(view: Tables, service: pb.Service, digest: bytes, now: datetime) -> N
             gate.stable.CopyFrom(stable)
         gate.stable_digest = gate.digest
     gate.digest = digest
-    for field in ("step", "step_task_id", "held_at"):
-        gate.ClearField(field)
+    gate.ClearField("step")
+    gate.ClearField("step_task_id")
+    if not gate.keeps_canaries:
+        gate.ClearField("held_at")
     is_rollback = service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
     if (is_rollback and not is_first) or digest == gate.stable_digest:
         release(service, now)
-    elif service.spec.pre_start.steps:
+    elif service.spec.pre_start.steps and digest != gate.rotation_digest:
         gate.stage = pb.ROLLOUT_STAGE_PRE_START
     else:
         pass_pre_start(view, service, now)
@@ -125,6 +127,7 @@ def hold(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: date
         return
     with tx.edit(service) as changed:
         changed.gate.held_at.FromDatetime(since)
+        changed.gate.keeps_canaries = False
         changed.update_status.state = pb.UPDATE_STATE_HELD
         changed.update_status.message = hold_message(s, canaries, slots, since)
 

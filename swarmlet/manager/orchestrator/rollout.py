@@ -12,6 +12,7 @@ others wait for them. While the gate is at its canaries (`gate`), only their slo
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -21,10 +22,12 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.control.resources.revisions import network_names, rejoin_networks, revisions_of
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
+from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
@@ -47,6 +50,9 @@ from swarmlet.store.tables import REFERENCES, Tables
 
 NO_NODE_MAX = timedelta(seconds=30)
 """After this time without a node that can run it, a new task has failed, and the old one goes on."""
+_KEEPS_CANARIES = (
+    "that would drop the canaries, which ran well until a secret or config changed. Correct its data"
+)
 
 
 class Progress(Enum):
@@ -128,8 +134,12 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
         _go_on(s, canaries, plan)
         if is_held:
             plan.edits.append(gate.interrupt_hold(s))
-    elif is_held or _have_lasted(s, canaries, plan):
+    elif not is_held and not _have_lasted(s, canaries, plan):
+        return
+    elif not s.service.gate.rotated_secrets:
         _hold(s, len(canaries), len(judged), plan)
+    elif failed := plan_rotation(s, [slot.slot for slot in others], plan):
+        plan.edits.append(_set_status(s, pb.UPDATE_STATE_PAUSED, _reason(s, failed)))
 
 
 def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:
@@ -362,9 +372,14 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None or not service.HasField("previous_spec"):
         return
-    missing = _missing(tx.view, service.previous_spec)
-    obstacle = f"{missing} was removed" if missing else spec_refusal(tx.view.cluster(), service.previous_spec)
-    obstacle = obstacle or route_conflict(tx.view, service.previous_spec)
+    previous = deepcopy(service.previous_spec)
+    obstacle = (
+        (_KEEPS_CANARIES if service.gate.keeps_canaries else "")
+        or rejoin_networks(tx.view, previous, network_names(revisions_of(tx.view, service)))
+        or _missing(tx.view, previous)
+        or spec_refusal(tx.view.cluster(), previous)
+        or route_conflict(tx.view, previous)
+    )
     with acting_as(controller("auto-rollback")), tx.edit(service) as changed:
         if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED
@@ -372,7 +387,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
             return
         # A revision of its own, so that failures of the tasks that ran before it do not count.
         changed.spec_version.index = max(service.version.index, service.spec_version.index + 1)
-        changed.spec.CopyFrom(service.previous_spec)
+        changed.spec.CopyFrom(previous)
         changed.ClearField("previous_spec")
         note_rollback(changed, service.spec)
         changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
@@ -384,5 +399,5 @@ def _missing(view: Tables, spec: pb.ServiceSpec) -> str:
     for kind in REFERENCES:
         for object_id in view.services.keys(kind, pb.Service(spec=spec)):
             if view.table_of_kind(kind).get(str(object_id)) is None:
-                return f"{kind} {object_id}"
+                return f"{kind} {object_id} was removed"
     return ""

@@ -166,12 +166,14 @@ def replace(
     is_canary: bool = False,
     stop_old: bool = True,
     waits_for: str = "",
+    like: pb.Task | None = None,
 ) -> None:
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
 
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
     the moment; so it has while a gate holds that one back, unless it `is_canary`. `waits_for` is the id of
-    the task that has to stop before it starts: see `Task.takes_place_of`.
+    the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose revision
+    it gets instead.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -201,7 +203,7 @@ def replace(
         has_to_wait=start_after is not None or any(map(is_occupying, slot)),
         start_after=start_after,
         restarts=restarts,
-        like=current if keep_revision else None,
+        like=like or (current if keep_revision else None),
         run=current.job_iteration.index if current.HasField("job_iteration") else None,
         now=s.now,
     )
@@ -230,7 +232,7 @@ def fill(
         return
     if run is not None and run not in runs_of(service.job_status):
         return
-    like = _stable_for(service, tasks) if is_held_back(service) else None
+    like = stable_for(service, tasks) if is_held_back(service) else None
     data = data_of(pb.Task(spec=s.service.spec.task_template) if like is None else like)
     has_to_wait = any(map(is_occupying, tasks)) or bool(s.leftovers(data))
     task = new_task(
@@ -239,7 +241,7 @@ def fill(
     tx.create(task)
 
 
-def _stable_for(service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
+def stable_for(service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
     """The stable revision, numbered so that its task counts as the slot's newest: see `age_order`."""
     stable = deepcopy(service.gate.stable)
     newest = max(task.spec_version.index for task in (stable, *earlier))

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.stack.preview import preview_rollback
 from swarmlet.store.history import REVISIONS_SHOWN
 from tests.unit.stack.releases import SHOP, RecordingSwarm, shop
 
@@ -158,3 +162,22 @@ def test_force_is_recorded_only_when_data_is_overwritten(swarm) -> None:
         "",
         "from_stack",
     }
+
+
+@pytest.mark.parametrize("request_", [{"rollback": "previous"}, {"rollback": "revision", "revision": 1}])
+def test_a_rollback_names_a_removed_network_and_takes_a_new_one_of_that_name(request_) -> None:
+    text = "services: {web: {image: web, networks: [NAME]}}\nnetworks: {NAME: }"
+    with RecordingSwarm() as swarm:
+        for name in ("old", "new"):
+            swarm.deploy_in_order(shop(1, text.replace("NAME", name)))
+        swarm.ask("remove_network", network_id="shop_old")
+
+        with pytest.raises(SwarmletError, match="network shop_old was removed"):
+            swarm.update("web", **request_)
+        again = swarm.ask("create_network", spec=pb.NetworkSpec(name="shop_old")).network_id
+        asyncio.run(preview_rollback(swarm.call, swarm.service("shop_web")))
+        swarm.update("web", **request_)
+
+        (task,) = swarm.running("shop_web")
+        assert [each.network.id for each in task.networks_attachments] == [again]
+        assert swarm.revisions("web")[-1].restores == 1

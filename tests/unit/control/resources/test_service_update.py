@@ -377,7 +377,7 @@ async def test_a_rollback_to_a_network_that_is_gone_is_refused() -> None:
     await updated(desk, web, a_spec())
     await drop_one(desk, pb.Network, front.id)
 
-    with pytest.raises(NotFound, match=f"network {front.id} not found"):
+    with pytest.raises(NotFound, match=f"cannot be rolled back: network {front.id} was removed"):
         await updated(desk, web, web.spec, rollback="previous")
 
 

@@ -1,5 +1,7 @@
 """A stack does not undo changes that were made to its secrets and configs by other means."""
 
+import asyncio
+
 import pytest
 
 KINDS = pytest.mark.parametrize("kind", ["secret", "config"])
@@ -74,3 +76,24 @@ def test_labels_alone_and_secrets_of_no_stack_get_no_warning(cluster):
 
     assert (labelled.stderr, own.stderr) == ("", "")
     assert deploy(cluster, "secret", "second").exit_code == 0
+
+
+def test_users_with_pre_start_get_new_data_only_after_the_others_have_converged(cluster):
+    def data(name):
+        (used,) = cluster.service(name).spec.task_template.container_spec.secrets
+        return cluster.view.secrets.get(used.secret_id).spec.data
+
+    def add_step(transaction):
+        with transaction.edit(cluster.service("web")) as web:
+            web.spec.pre_start.steps.add(command=["migrate"])
+
+    cluster.run("secret", "create", "key", "-", input="first")
+    for name in ("db", "web"):
+        cluster.run("service", "create", "--detach", "--name", name, "--secret", "key", "image")
+    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(add_step), cluster.loop).result()
+    cluster.failing.add("db")
+
+    failed = cluster.run("secret", "update", "key", "-", input="second")
+
+    assert (failed.exit_code, data("db"), data("web")) == (1, b"second", b"first")
+    assert "Not updated: web. Run the command again" in failed.stderr

@@ -1,0 +1,82 @@
+"""Gives a rotated secret to the tasks that a canary holds back, without releasing the canary's revision.
+
+They must not keep a password that is no longer valid. The canaries get the new data first; once they have
+run for the monitor time, the stable revision gets it, and its tasks are replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.revision import revision_digest
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
+from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
+from swarmlet.manager.orchestrator.slot import replace, stable_for
+from swarmlet.manager.orchestrator.tasks import ended_by_itself, is_over, time_of, unchanged_service
+from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.store.transaction import Transaction
+
+
+def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: Plan) -> pb.Task | None:
+    """Plans the `slots` that are no canaries. Returns a task that has failed with the new data, if any."""
+    if _has_old_secret(s, s.service.gate.stable):
+        plan.edits.append(_rotate_stable(s))
+        return None
+    waiting, busy = [], 0
+    pause = max(nanoseconds(s.update_config.delay_ns), SETTLE)
+    for slot in slots:
+        if (failed := _failure(s, slot)) is not None:
+            if s.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE:
+                return failed
+        elif not slot.outdated:
+            continue
+        elif _has_old_secret(s, task := slot.outdated[0]):
+            waiting.append(slot)
+        elif task.status.state != pb.TASK_STATE_RUNNING:
+            busy += 1
+        elif not is_over(time_of(task.running_since) + pause, pause, s.now):
+            busy += 1
+            plan.requeue_at(time_of(task.running_since) + pause)
+    # Those that the old data no longer lets run come first.
+    waiting.sort(key=lambda slot: s.is_up(slot.outdated[0]))
+    for slot in waiting[: max((s.update_config.parallelism or len(slots)) - busy, 0)]:
+        plan.edits.append(replace(s, slot.outdated[0], like=stable_for(s.service, slot.tasks)))
+    if not waiting and not busy:
+        plan.edits.append(_finish(s))
+    return None
+
+
+def _has_old_secret(s: PlanContext, task: pb.Task) -> bool:
+    return any(each.secret_id in s.service.gate.rotated_secrets for each in task.spec.container_spec.secrets)
+
+
+def _failure(s: PlanContext, slot: SlotTasks) -> pb.Task | None:
+    began = time_of(s.service.update_status.started_at)
+    new = (task for task in slot.tasks if time_of(task.created_at) >= began and not _has_old_secret(s, task))
+    return next((task for task in new if ended_by_itself(task) and not has_done_its_work(task)), None)
+
+
+@edit
+def _rotate_stable(tx: Transaction, s: PlanContext) -> None:
+    """The previous spec changes too: a rollback of the canaries must not bring the old password back."""
+    if (service := unchanged_service(tx, s.service)) is None:
+        return
+    with tx.edit(service) as changed:
+        gate = changed.gate
+        is_previous = gate.stable_digest == revision_digest(changed.previous_spec)
+        _rotate(gate.stable.spec, gate.rotated_secrets)
+        _rotate(changed.previous_spec.task_template, gate.rotated_secrets)
+        gate.stable_digest = revision_digest(changed.previous_spec) if is_previous else b""
+
+
+def _rotate(template: pb.TaskSpec, new_ids: Mapping[str, str]) -> None:
+    for secret in template.container_spec.secrets:
+        secret.secret_id = new_ids.get(secret.secret_id, secret.secret_id)
+
+
+@edit
+def _finish(tx: Transaction, s: PlanContext) -> None:
+    if (service := unchanged_service(tx, s.service)) is not None:
+        with tx.edit(service) as changed:
+            changed.gate.ClearField("rotated_secrets")
