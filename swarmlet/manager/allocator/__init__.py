@@ -6,3 +6,11 @@
 
 class AllocationError(Exception):
     """Something cannot be allocated at the moment; the tasks that wait for it show the text."""
+
+
+class AddressesExhausted(AllocationError):
+    """A network has no free address."""
+
+    def __init__(self, message: str, network_id: str) -> None:
+        super().__init__(message)
+        self.network_id = network_id

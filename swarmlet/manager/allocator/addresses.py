@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.allocator import AllocationError
+from swarmlet.manager.allocator import AddressesExhausted, AllocationError
 from swarmlet.manager.allocator.pools import Pool, pool_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -22,9 +22,10 @@ BOTH = (4, 6)
 
 
 def exhausted(network: pb.Network, family: int) -> AllocationError:
-    return AllocationError(
+    return AddressesExhausted(
         f"no available IPv{family} addresses on this network's address pools: "
-        f"{network.spec.name} ({network.id})"
+        f"{network.spec.name} ({network.id})",
+        network.id,
     )
 
 

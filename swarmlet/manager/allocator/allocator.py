@@ -3,13 +3,13 @@
 Networks get a VXLAN id and subnets, services their ports and virtual IPs, tasks an address on each of their
 networks. Tasks then go from NEW to PENDING (`requirements`), most of them already when they are created. If
 something cannot be allocated, the tasks that wait for it say why. Addresses are free again when their task
-has ended or is gone. Nodes get their shares of attachable networks, see `address_blocks`,
-and single addresses on request, see `leases`.
+has ended or is gone, or is on a node that is down (`lost_tasks`). Nodes get their shares of attachable
+networks, see `address_blocks`, and single addresses on request, see `leases`.
 
 Keys are pairs of a kind and an id: "service", "network" (one to allocate), "users" (of a network that can be
 used from now on), "room" (a network that lost a user), "shares" (of a network, for nodes that lack theirs, or
-of one that is gone), "node", "leases" (of a node); and the kinds without an id: "ports" or "subnets" changed
-hands, "recalls" may have ended, and "predefined", the networks that every cluster has.
+of one that is gone), "node", "leases" (of a node), "down" (a node); and the kinds without an id: "ports" or
+"subnets" changed hands, "recalls" may have ended, and "predefined", the networks that every cluster has.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 from swarmlet.api import networks, pb
-from swarmlet.api.taskstate import is_terminal
-from swarmlet.manager.allocator import AllocationError, address_blocks, addresses, leases
+from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.manager.allocator import AllocationError, address_blocks, addresses, leases, lost_tasks
 from swarmlet.manager.allocator.ports import assigned_ports, has_ports
 from swarmlet.manager.allocator.requirements import (
     check_networks,
@@ -61,6 +61,8 @@ class Allocator:
                 yield from _keys_of_network(change, network)
             case pb.Node() as node:
                 yield from _keys_of_leases(change, node)
+                if node.status.state == pb.NODE_STATE_DOWN and change.differs(lambda each: each.status.state):
+                    yield "down", node.id
                 if change.new is None:
                     if node.HasField("ingress"):
                         yield "room", node.ingress.network.id
@@ -109,6 +111,9 @@ class Allocator:
                 return Plan(others=list(_users(view, network_id)))
             case ("room", str(network_id)):
                 return Plan(others=list(_waiting_for(view, network_id)))
+            case ("down", str(node_id)):
+                held = (a for task in view.tasks.find("node", node_id) for a in task.networks_attachments)
+                return Plan(others=list(dict.fromkeys(("room", each.network.id) for each in held)))
             case ("ports", _):
                 return Plan(others=[("service", s.id) for s in view.services if not has_ports(s)])
             case ("subnets", _):
@@ -123,7 +128,8 @@ def _freed_by_task(change: Change) -> Iterator[Key]:
     old, new = change.old, change.new
     if not isinstance(old, pb.Task) or not old.networks_attachments or is_terminal(old.status.state):
         return
-    if new is None or (isinstance(new, pb.Task) and is_terminal(new.status.state)):
+    # One that is told to stop may be on a node that is down.
+    if not isinstance(new, pb.Task) or is_terminal(new.status.state) or change.differs(is_desired_up):
         for attachment in old.networks_attachments:
             yield "room", attachment.network.id
 
@@ -181,35 +187,34 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
         assigned_ports(service, [other for other in view.services if other.id != service.id])
         check_virtual_ips(view, service)
     except AllocationError as failure:
-        error = str(failure)
-        return [_explain(task.id, error) for task in waiting if task.status.err != error]
+        return _plan_failure(view, failure, waiting, now)
     explained = [_explain(task.id, "") for task in waiting if task.status.err]
     return [_allocate_service(service.id), *explained]
 
 
 def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list[Edit]:
     """For tasks of one service. Those of the same revision need the same networks."""
-    errors: dict[int, str | None] = {}
-    edits = []
+    by_revision: dict[int, list[pb.Task]] = {}
     for task in waiting:
-        revision = task.spec_version.index
-        if revision not in errors:
-            errors[revision] = _what_is_missing(view, task)
-        error = errors[revision]
-        if error is None:
-            edits.append(_advance(task.id, now))
-        elif task.status.err != error:
-            edits.append(_explain(task.id, error))
+        by_revision.setdefault(task.spec_version.index, []).append(task)
+    edits: list[Edit] = []
+    for tasks in by_revision.values():
+        try:
+            check_networks(view, tasks[0])
+        except AllocationError as failure:
+            edits += _plan_failure(view, failure, tasks, now)
+        else:
+            edits += (_advance(task.id, now) for task in tasks)
     return edits
 
 
-def _what_is_missing(view: Tables, task: pb.Task) -> str | None:
-    """None when the task can have its addresses."""
-    try:
-        check_networks(view, task)
-    except AllocationError as error:
-        return str(error)
-    return None
+def _plan_failure(
+    view: Tables, failure: AllocationError, waiting: list[pb.Task], now: datetime
+) -> list[Edit]:
+    """Frees addresses for the tasks if that is possible; else they say why they wait."""
+    error = str(failure)
+    reclaimed = lost_tasks.reclaim(view, failure, len(waiting), now)
+    return reclaimed or [_explain(task.id, error) for task in waiting if task.status.err != error]
 
 
 def _plan_network(view: Tables, network_id: str) -> Plan:

@@ -358,6 +358,41 @@ def test_who_finds_no_address_says_so_and_others_go_on() -> None:
         assert {t.status.err for t in cluster.wanted()} == {""}
 
 
+@pytest.mark.parametrize(("subnet", "replicas", "orphaned"), [("/29", 4, 2), ("/29", 3, 1), ("/28", 4, 0)])
+def test_a_lost_nodes_addresses_are_used_again_only_when_no_others_are_left(
+    subnet, replicas, orphaned
+) -> None:
+    tiny = an_overlay("tiny", f"10.1.0.0{subnet}")
+    with Cluster(a_node("a"), a_node("b"), tiny, on(a_service(replicas=replicas), tiny)) as cluster:
+        cluster.run(3)
+        lost = max(cluster.view.nodes, key=lambda node: cluster.view.tasks.count("node", node.id))
+
+        cluster.unreachable.add(lost.id)
+        cluster.set_node(lost, state=pb.NODE_STATE_DOWN)
+        cluster.run(10)
+
+        assert [task.node_id == lost.id for task in cluster.running()] == [False] * replicas
+        assert sum(task.status.state == pb.TASK_STATE_ORPHANED for task in cluster.tasks()) == orphaned
+
+
+def test_who_waited_for_an_address_gets_that_of_a_lost_task_that_nothing_replaces() -> None:
+    tiny, lost = an_overlay("tiny", "10.1.0.0/29"), a_node("lost")
+    once = on(a_service("once", replicas=3), tiny)
+    once.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
+    with Cluster(lost, tiny, once) as cluster:
+        cluster.run(3)
+        cluster.add(a_node("other"))
+        cluster.add(on(a_service(replicas=2), tiny))
+        cluster.run(3)
+        assert not cluster.running()
+
+        cluster.unreachable.add(lost.id)
+        cluster.set_node(lost, state=pb.NODE_STATE_DOWN)
+        cluster.run(10)
+
+        assert len(cluster.running()) == 2
+
+
 def test_who_waited_for_an_address_gets_the_one_that_is_released() -> None:
     tiny = an_overlay("tiny", "10.1.0.0/29")
     with Cluster(a_node(), tiny, on(a_service("one", replicas=2), tiny)) as cluster:

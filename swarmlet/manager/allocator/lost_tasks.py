@@ -1,0 +1,45 @@
+"""Reclaims the addresses of tasks on nodes that are down, when a network has no other.
+
+A node that is only cut off still runs these tasks. So their addresses are the last to be used again, and no
+more of them are reclaimed than are needed. The tasks become Orphaned, as they would after a day.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.manager.allocator import AddressesExhausted, AllocationError
+from swarmlet.manager.reconcile import Edit, edit
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+RECLAIMED_MESSAGE = "its node is down, and its address was needed"
+
+
+def reclaim(view: Tables, failure: AllocationError, count: int, now: datetime) -> list[Edit]:
+    """Edits that free up to `count` addresses on the network that has caused the failure, if any can be."""
+    if not isinstance(failure, AddressesExhausted):
+        return []
+    holders = view.tasks.find("network", failure.network_id)
+    lost = sorted(task.id for task in holders if _is_lost(task, view.nodes.get(task.node_id)))
+    return [_orphan(task_id, now) for task_id in lost[:count]]
+
+
+def _is_lost(task: pb.Task, node: pb.Node | None) -> bool:
+    """Whether the task was told to stop, on a node that cannot report its end."""
+    is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
+    return is_down and is_occupying(task) and not is_desired_up(task)
+
+
+@edit
+def _orphan(tx: Transaction, task_id: str, now: datetime) -> None:
+    task = tx.get(pb.Task, task_id)
+    if task is None or not _is_lost(task, tx.get(pb.Node, task.node_id)):
+        return
+    with tx.edit(task) as changed:
+        changed.status.state = pb.TASK_STATE_ORPHANED
+        changed.status.message = RECLAIMED_MESSAGE
+        changed.status.timestamp.FromDatetime(now)
+        changed.status.ClearField("endpoint_addresses")
