@@ -11,12 +11,18 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.departure import is_shutting_down
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
-from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, ended_by_itself, is_over, time_of
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    age_order,
+    ended_by_itself,
+    is_drained,
+    is_over,
+    time_of,
+)
 from swarmlet.manager.reconcile import Plan
 from swarmlet.store.tables import data_of
 
@@ -124,12 +130,12 @@ def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
 
 
 def _is_evacuated(s: PlanContext, task: pb.Task) -> bool:
-    """Whether the task's host shuts down, and one more of its kind does no harm.
+    """Whether the task's node is drained or shuts down, and one more of its kind does no harm.
 
-    All replicas may be on that host. A single one, or one with data, may rely on never running twice.
+    All replicas may be on that node. A single one, or one with data, may rely on never running twice.
     """
     node = s.view.nodes.get(task.node_id)
     is_one_of_many = (
         s.service.spec.mode.replicated.replicas > 1 and not data_of(task) and not is_exclusive(task)
     )
-    return node is not None and is_shutting_down(node) and is_one_of_many
+    return node is not None and is_drained(node, task.endpoint.spec) and is_one_of_many

@@ -82,6 +82,7 @@ class Cluster:
         self._stack = ExitStack()
         self._agents_due: dict[str, tuple[tuple[int, int], datetime]] = {}
         self.unreachable: set[str] = set()
+        self.once_drained: set[str] = set()
         self.usage = UsageCache()
         self.checks: list[Callable[[Cluster], None]] = [check_invariants]
         self.commits = 0
@@ -169,6 +170,9 @@ class Cluster:
         labels: dict[str, str] | None = None,
         departure: pb.Departure | None = None,
     ) -> None:
+        if availability == pb.NODE_AVAILABILITY_DRAIN:
+            self.once_drained.add(node.id)
+
         def change(tx: Transaction) -> None:
             changed = pb.Node()
             changed.CopyFrom(self.view.nodes.get(node.id))
@@ -443,7 +447,7 @@ def check_slot(cluster: Cluster, slot: object, tasks: list[pb.Task]) -> None:
     )
     is_moving = any(task.moves_from for task in tasks)
     nodes = filter(None, (cluster.view.nodes.get(task.node_id) for task in tasks))
-    is_evacuated = any(node.description.departure.is_shutdown for node in nodes)
+    is_evacuated = any(n.description.departure.is_shutdown or n.id in cluster.once_drained for n in nodes)
     allowed = 2 if starts_first or is_moving or is_evacuated else 1
     assert len(tasks) <= allowed, f"{len(tasks)} tasks are to run in slot {slot}"
 

@@ -1,4 +1,4 @@
-"""Where tasks go while a node's daemon restarts, and when its host shuts down."""
+"""Where tasks go while a node's daemon restarts, and when it is drained or its host shuts down."""
 
 from __future__ import annotations
 
@@ -37,14 +37,19 @@ def test_a_restarting_node_keeps_its_tasks_and_gets_no_new_ones() -> None:
 
 
 @pytest.mark.parametrize(("replicas", "fewest", "most"), [(2, 2, 4), (1, 0, 1)])
-def test_at_a_shutdown_replicas_start_elsewhere_first_but_a_single_one_never_runs_twice(
-    replicas: int, fewest: int, most: int
+@pytest.mark.parametrize(
+    "change",
+    [{"departure": SHUTDOWN}, {"availability": pb.NODE_AVAILABILITY_DRAIN}],
+    ids=["shutdown", "drain"],
+)
+def test_replicas_that_leave_a_node_start_elsewhere_first_but_a_single_one_never_runs_twice(
+    replicas: int, fewest: int, most: int, change: dict
 ) -> None:
     node = a_node("n")
     with all_on(node, a_web(replicas)) as cluster:
         counts: list[int] = []
 
-        cluster.set_node(node, departure=SHUTDOWN)
+        cluster.set_node(node, **change)
         for _ in range(300):
             cluster.run(0.05)
             counts.append(sum(task.status.state == pb.TASK_STATE_RUNNING for task in cluster.tasks()))

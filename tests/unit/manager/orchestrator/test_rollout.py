@@ -475,7 +475,7 @@ def test_what_a_node_loses_during_an_updates_delay_is_replaced_at_once(is_draine
         else:
             cluster.unreachable.add(left)
             cluster.set_node(node, state=pb.NODE_STATE_DOWN)
-        cluster.run(5)
+        cluster.run(10)
 
         assert len(cluster.running()) == 6
         assert left not in {t.node_id for t in cluster.running()}
