@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from pathlib import Path
 
 from swarmlet import __version__
 from swarmlet.api import pb
@@ -237,6 +238,9 @@ class SimulatedController:
             )
             for port in self._spec.endpoint.ports
         ]
+
+    def network_namespace(self) -> Path | None:
+        return None
 
     def port_status(self) -> pb.PortStatus | None:
         host_ports = [p for p in self._spec.endpoint.ports if p.publish_mode == pb.PUBLISH_MODE_HOST]

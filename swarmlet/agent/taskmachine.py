@@ -3,6 +3,9 @@
 A machine drives one `TaskController` towards the desired state, step by step, and reports every state that it
 reaches. It knows nothing of managers: the worker sets its desired state and receives its statuses. Observed
 states only move forward, and so does the desired one.
+
+RUNNING means that the task serves: it runs, is healthy, and has accepted a connection at each of its routed
+ports. Rollouts, balancers, routers and commands rely on that state alone.
 """
 
 from __future__ import annotations
@@ -11,15 +14,19 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from copy import deepcopy
 from datetime import datetime
 
 import structlog
 
+from swarmlet.agent import routed_ports
 from swarmlet.api import pb, taskstate
+from swarmlet.api.errors import NotFound
 from swarmlet.api.pb import TaskState
+from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.network.table import ServiceProxy
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
-from swarmlet.util.task_set import first_of
+from swarmlet.util.task_set import cancel, first_of
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0
@@ -30,6 +37,10 @@ LOST_MESSAGE = "task was not found on its node after a restart"
 _CONTROL = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 log = structlog.get_logger(__name__)
+
+
+class PortsClosed(TaskFailed):
+    """The task has not opened the ports of its routes in time."""
 
 
 class TaskMachine:
@@ -132,12 +143,7 @@ class TaskMachine:
             self._end(pb.TASK_STATE_REJECTED, str(error))
         except TaskFailed as error:
             await self._keep_output()
-            self._end(
-                pb.TASK_STATE_FAILED,
-                str(error),
-                error.exit_code,
-                interrupted=isinstance(error, TaskInterrupted),
-            )
+            self._end(pb.TASK_STATE_FAILED, str(error), error)
         except Exception as error:
             log.exception("runtime failed", task=self.task.id)
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
@@ -155,10 +161,60 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with self._running(self.task, self.controller):
             self._has_run = True
-            addresses = await self._expose()
-            self._enter(pb.TASK_STATE_RUNNING, "started", addresses)
-            await self.controller.wait()
+            if self.status.state == pb.TASK_STATE_RUNNING:
+                await self._serve_adopted()
+            elif await self._opens_ports():
+                await self._serve()
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
+
+    async def _serve(self) -> None:
+        self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
+        await self.controller.wait()
+
+    async def _serve_adopted(self) -> None:
+        """An older version may have started the task unchecked. Its closed ports are only reported."""
+        checking = asyncio.create_task(self._until_ports_open())
+        try:
+            await self._serve()
+        finally:
+            await cancel(checking)
+
+    async def _opens_ports(self) -> bool:
+        """Waits for the task's routed ports; False if it completes first. Raises TaskFailed."""
+        if not routed_ports.routed_ports(self.task):
+            return True
+        is_open = False
+
+        async def wait() -> None:
+            nonlocal is_open
+            seconds = routed_ports.timeout_of(self.task)
+            try:
+                await asyncio.wait_for(self._until_ports_open(), seconds)
+            except TimeoutError:
+                closed = self.status.closed_ports
+                reason = describe_closed(closed) if closed.ports else "its routed ports are closed"
+                raise PortsClosed(f"task: after {seconds:.0f} s, {reason}") from None
+            is_open = True
+
+        try:
+            for ended in await first_of(self.controller.wait(), wait()):
+                ended.result()
+        except PortsClosed:
+            await self._stop()
+            raise
+        return is_open
+
+    async def _until_ports_open(self) -> None:
+        namespace = self.controller.network_namespace()
+        if namespace is None or not routed_ports.routed_ports(self.task):
+            return
+        try:
+            await routed_ports.wait_until_open(self.task, namespace, self._report_closed)
+        except NotFound:
+            # The task has ended, and the controller is about to say why.
+            await asyncio.Event().wait()
+        if self.status.state == pb.TASK_STATE_RUNNING:
+            self._report_closed(pb.ClosedPorts())
 
     async def _after_those_that_stop(self) -> None:
         """Waits for earlier tasks of the slot, however long they take: two must not run at once by accident.
@@ -182,13 +238,16 @@ class TaskMachine:
             await self._desired_changed.wait()
 
     async def _shut_down(self) -> None:
+        await self._stop()
+        await self._keep_output()
+        self._enter(pb.TASK_STATE_SHUTDOWN, "shutdown")
+
+    async def _stop(self) -> None:
         try:
             await self.controller.shutdown()
         except Exception as error:
             log.warning("task did not stop as told, killing it", task=self.task.id, error=str(error))
             await insist("kill", self.task.id, self.controller.terminate)
-        await self._keep_output()
-        self._enter(pb.TASK_STATE_SHUTDOWN, "shutdown")
 
     # ---- reporting
 
@@ -209,6 +268,17 @@ class TaskMachine:
     def _progress(self, message: str) -> None:
         if not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
             self._publish(self._next_status(self.status.state, message))
+
+    def _report_closed(self, closed: pb.ClosedPorts) -> None:
+        if closed == self.status.closed_ports:
+            return
+        status = deepcopy(self.status)
+        status.ClearField("closed_ports")
+        if closed.ports:
+            status.closed_ports.CopyFrom(closed)
+        if status.state == pb.TASK_STATE_STARTING:
+            status.message = describe_closed(closed)
+        self._publish(status)
 
     def _enter(
         self,
@@ -232,15 +302,15 @@ class TaskMachine:
                 address.ClearField("host_ports")
         self._publish(status)
 
-    def _end(
-        self, state: TaskState.ValueType, err: str, exit_code: int | None = None, *, interrupted: bool = False
-    ) -> None:
+    def _end(self, state: TaskState.ValueType, err: str, failure: TaskFailed | None = None) -> None:
         # As in Docker, the message still names the step that failed.
         status = self._next_status(state, self.status.message)
         status.err = err
-        status.interrupted = interrupted
-        if exit_code is not None:
-            status.container_status.exit_code = exit_code
+        status.interrupted = isinstance(failure, TaskInterrupted)
+        if failure is not None and failure.exit_code is not None:
+            status.container_status.exit_code = failure.exit_code
+        if isinstance(failure, PortsClosed):
+            status.closed_ports.CopyFrom(self.status.closed_ports)
         self._publish(status)
 
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:

@@ -38,6 +38,8 @@ IPV6_PORTS_LEVEL = 3
 VOLUME_SAFEGUARDS_LEVEL = 4
 BACKUPS_LEVEL = 4
 DEFERRED_DATA_LEVEL = 4
+PORT_CHECKS_LEVEL = 4
+"""Agents of this level report a task as running only once the ports of its routes are open."""
 
 
 class VersionTooOld(FailedPrecondition):

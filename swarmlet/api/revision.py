@@ -15,6 +15,7 @@ from hashlib import sha256
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.port_targets import ports_of_task, serves
+from swarmlet.api.routes.spec import target_ports
 
 IN_PROGRESS = "update in progress"
 
@@ -39,7 +40,8 @@ class Revision:
             node = self._node_of(task.node_id) if only_in_placement and task.node_id else None
             if differs and (node is None or not node_matches(template.placement.constraints, node)):
                 return True
-        return not serves(task.endpoint.spec, self._service.spec.endpoint_spec)
+        desired = self._service.spec.endpoint_spec
+        return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
 
     def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
         """(they differ, and in the placement alone); credentials and the swarm's defaults do not count."""
@@ -61,6 +63,14 @@ class Revision:
                 copy.ClearField("placement")
             verdict = self._verdicts[key] = (differs, mine == desired)
         return verdict
+
+
+def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:
+    """Whether the task has never run, and would first have to open a port that no route leads to any more."""
+    own = task.endpoint.spec.routes
+    if not own or task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING:
+        return False
+    return not target_ports(own) <= target_ports(desired.routes)
 
 
 def revision_digest(spec: pb.ServiceSpec) -> bytes:

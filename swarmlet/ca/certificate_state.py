@@ -9,6 +9,8 @@ from swarmlet.api import pb
 
 EXPIRES_SOON = timedelta(days=14)
 """Or a sixth of the lifetime, if that is less: renewals begin with a third."""
+NO_ADDRESS = "has no address in DNS"
+"""Follows the name in the error of its certificate."""
 
 
 class CertificateState(NamedTuple):

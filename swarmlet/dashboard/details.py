@@ -192,14 +192,17 @@ async def diagnose(request: web.Request) -> web.Response:
 
 
 async def routes(request: web.Request) -> web.Response:
-    """The state of each route's certificate, and why the router does not run where it should."""
+    """The state of each route's certificate and port, and why the router does not run where it should."""
     control = await control_of(request, CallOptions(may_be_stale=True))
     response = await control.list_routes(pb.ListRoutesRequest())
     now = datetime.now(UTC)
     certificates = {
         route_name(each.route): state_of(each.certificate, now)._asdict() for each in response.routes
     }
-    return web.json_response({"certificates": certificates, "warnings": list(response.warnings)})
+    problems = {route_name(each.route): each.problem for each in response.routes if each.problem}
+    return web.json_response(
+        {"certificates": certificates, "problems": problems, "warnings": list(response.warnings)}
+    )
 
 
 async def volume_sizes(request: web.Request) -> web.Response:

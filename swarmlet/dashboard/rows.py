@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import in_state_since
 from swarmlet.api.volumes import describe_mark, volume_names
@@ -148,6 +149,7 @@ def task_row(task: pb.Task) -> Row:
         "version": task.spec_version.index,
         "error": status.err,
         "message": status.message if status.err else "",
+        "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,
         "oneOff": word_of(pb.OneOff, task.one_off),

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.dashboard import problems
+from swarmlet.dashboard.closed_ports import with_closed_ports
 from swarmlet.dashboard.problems import Health, Problem
 from swarmlet.dashboard.rows import ROWS, Row
 from swarmlet.dashboard.volumes import volume_problems
@@ -144,6 +145,7 @@ class ViewModel:
             self._health[service_id] = health
             self._changed["service"].add(service_id)
         found = problems.service_problem(service, health, now, self._rows["node"])
+        found = with_closed_ports(found, service, self._tasks_of.get(service_id, {}).values())
         before = self._service_problems.pop(service_id, None)
         if found is not None:
             # What fails again and again does so since the first time.

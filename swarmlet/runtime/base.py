@@ -21,6 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from pathlib import Path
 from typing import Protocol
 
 from swarmlet.api import pb
@@ -158,6 +159,9 @@ class TaskController(Protocol):
 
     def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
         """The address on this host for each target port of the running task."""
+
+    def network_namespace(self) -> Path | None:
+        """The file of the task's own network namespace, gone with its process; None if it has none."""
 
     def port_status(self) -> pb.PortStatus | None:
         """The host-mode ports as they were actually published."""

@@ -2,6 +2,8 @@
 
 python3 echo_server.py PORT
 
+The variables PORT, HOST and START_SECONDS change where and when it listens.
+
 A path that ends with /slow takes 3 s. It dies at SIGTERM, as careless servers do.
 """
 
@@ -55,4 +57,6 @@ class Echo(http.server.BaseHTTPRequestHandler):
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     http.server.ThreadingHTTPServer.request_queue_size = 256
-    http.server.ThreadingHTTPServer(("", int(sys.argv[1])), Echo).serve_forever()
+    time.sleep(float(os.environ.get("START_SECONDS", "0")))
+    address = (os.environ.get("HOST", ""), int(os.environ.get("PORT", sys.argv[1])))
+    http.server.ThreadingHTTPServer(address, Echo).serve_forever()

@@ -48,8 +48,7 @@ class Site:
         return self.swarmlet(
             *("service", "create", "--no-resolve-image", "--name", name, "--update-monitor", "500ms", *flags),
             *(f"--mount=type=bind,source={source},target={target},readonly" for target, source in mounts),
-            *("--health-cmd", "busybox wget -q -O /dev/null http://127.0.0.1:8000/", "--health-retries=30"),
-            *("--health-interval=2s", IMAGE, PYTHON, "-I", "-S", inside(echo_server.__file__), "8000"),
+            *(IMAGE, PYTHON, "-I", "-S", inside(echo_server.__file__), "8000"),
             errors=True,
         )
 
@@ -112,7 +111,9 @@ def running_site(directory, *, managers, workers):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     with running_site(tmp_path_factory.mktemp("routes"), managers=1, workers=1) as site:
-        assert "Warning" not in site.create("shop", "--replicas=2", "--route", "Shop.Test:8000")
+        output = site.create("shop", "--replicas=2", "--route", "Shop.Test:8000")
+        assert "Warning" not in output
+        assert output.splitlines()[-1] == f"shop is at https://{SHOP}"
         yield site
 
 
@@ -176,6 +177,24 @@ async def test_a_websocket_outlives_the_changes_of_other_routes(site):
         await ws.send_str("still there")
 
         assert await ws.receive_str() == "still there"
+
+
+def test_a_healthy_task_that_listens_on_loopback_gets_no_requests_and_is_named(site):
+    check = (
+        "--health-cmd=busybox wget -qO- http://127.0.0.1:8000/",
+        "--health-interval=1s",
+        "--health-retries=60",
+    )
+    site.create("local", "--detach", "--route=local.test:8000", "--env=HOST=127.0.0.1", *check)
+
+    site.until(lambda: "local.1" in site.swarmlet("route", "ls", errors=True), "a warning")
+
+    assert site.swarmlet("route", "ls", errors=True).splitlines()[-1] == (
+        "Warning: local.test: local.1: nothing accepts connections on port 8000 "
+        "(the task listens on 127.0.0.1:8000; it must listen on 0.0.0.0)"
+    )
+    assert site.service_at("https://local.test/") == 503
+    site.swarmlet("service", "rm", "local")
 
 
 def test_tasks_with_routes_cannot_reach_each_other(site):

@@ -1595,10 +1595,13 @@ class RouteStatus(_message.Message):
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     service_name: _builtins.str
     running_tasks: _builtins.int
     """That requests are sent to."""
+    problem: _builtins.str
+    """Names a task that accepts no connections at the route's port, and where it listens."""
     @_builtins.property
     def route(self) -> _specs_pb2.Route: ...
     @_builtins.property
@@ -1613,10 +1616,11 @@ class RouteStatus(_message.Message):
         service_name: _builtins.str = ...,
         running_tasks: _builtins.int = ...,
         certificate: _objects_pb2.Certificate | None = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "route", b"route", "running_tasks", b"running_tasks", "service_id", b"service_id", "service_name", b"service_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "problem", b"problem", "route", b"route", "running_tasks", b"running_tasks", "service_id", b"service_id", "service_name", b"service_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1652,7 +1656,7 @@ class ListRoutesResponse(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Why the router does not run where it should."""
+        """Why the router does not run where it should, and which nodes do not check the ports of tasks."""
 
     def __init__(
         self,

@@ -49,6 +49,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
             "Port": str(each.route.target_port),
             "Tasks": str(each.running_tasks),
             "Certificate": str(state_of(each.certificate, now)),
+            "Problem": each.problem,
         }
         for each in response.routes
     ]
@@ -56,4 +57,5 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
         write_rows([{"ID": row["Name"]} for row in rows], _HEADERS, quiet=True)
         return
     write_rows(rows, _HEADERS, template=template)
-    warn(response.warnings, "Warning: ")
+    problems = [f"{row['Name']}: {row['Problem']}" for row in rows if row["Problem"]]
+    warn([*problems, *response.warnings], "Warning: ")

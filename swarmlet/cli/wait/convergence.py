@@ -16,19 +16,18 @@ held at its canaries.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision, is_held_back, is_unseen
-from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.task_errors import reason_of, state_of, together, told, what_follows
 from swarmlet.cli.values import short_id
+from swarmlet.cli.wait.global_nodes import objection, why_none
 from swarmlet.cli.wait.timeout import WaitTimeout
 
 SETTLING_SECONDS = 1.0
@@ -103,6 +102,8 @@ class ConvergenceStatus:
     """Whether there have been such tasks."""
     unpublished: str = ""
     """Which published ports do not answer yet, although all tasks run."""
+    unplaced: str = ""
+    """The slots that had no node before the completed update and have none now, with the reason."""
     gate: str = ""
     """What holds the update back: a pre_start step at work, or what the user has to decide."""
     is_before_start: bool = False
@@ -312,12 +313,12 @@ class Convergence:
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
-                fit = {(0, node.id) for node in nodes.values() if not _objection(service, node)}
+                fit = {(0, node.id) for node in nodes.values() if not objection(service, node)}
                 if is_job(mode):
                     fit |= {key for key, tasks in by_key.items() if any(map(has_completed, tasks))}
                 by_key = {key: tasks for key, tasks in by_key.items() if key in fit}
                 total = len(fit)
-                note = "" if total else f"no node can run it: {_why_none(service, nodes.values())}"
+                note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
             case "replicated_job":
                 total = mode.replicated_job.total_completions
             case _:
@@ -383,6 +384,9 @@ class Convergence:
             course.troubled_since = None
         elif course.troubled_since is None:
             course.troubled_since = now
+        if slot.trouble and service.update_status.state not in ROLLING and any(map(_has_timed_out, failed)):
+            # Its node has already waited for the port.
+            course.troubled_since = course.best_since
         has_ended = is_terminal(task.status.state) and not slot.is_done
         rank = 0 if has_ended else task.status.state + 0.5 * slot.is_settled
         if rank > course.best:
@@ -420,11 +424,25 @@ class Convergence:
         if service.update_status.state in ROLLING or self._cause or status.stopping:
             return False
         if not all(slot.is_settled for slot in status.slots.values()) or not status.all_up:
-            return self._is_tolerated(status)
+            status.unplaced = self._unplaced(status)
+            return bool(status.unplaced) or self._is_tolerated(status)
         if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
         # The cluster may be about to replace these tasks, or to add others.
         return now - (self._known_since or 0) >= SETTLING_SECONDS
+
+    def _unplaced(self, status: ConvergenceStatus) -> str:
+        """As `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
+        version = status.service.spec_version.index
+        left = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
+        if not self._has_rolled or not status.up or len(status.slots) < status.total:
+            return ""
+        earlier = {_key(task) for task in self._tasks.values() if task.spec_version.index < version}
+        serving = {_key(task) for task in self._tasks.values() if is_running(task)}
+        is_waiting = all(s.task.status.state < pb.TASK_STATE_ASSIGNED and s.trouble for s in left.values())
+        if not is_waiting or not left.keys() <= earlier - serving:
+            return ""
+        return told(together((slot.name, slot.trouble) for slot in left.values()))
 
     def _is_tolerated(self, status: ConvergenceStatus) -> bool:
         """Whether no more tasks fail than the update's configuration tolerates."""
@@ -510,6 +528,10 @@ def _has_failed(task: pb.Task) -> bool:
     return task.status.state in _OWN_ENDS and not _is_done(task)
 
 
+def _has_timed_out(task: pb.Task) -> bool:
+    return bool(task.status.closed_ports.ports)
+
+
 def _is_given_up(task: pb.Task) -> bool:
     return _has_failed(task) and task.desired_state > pb.TASK_STATE_COMPLETE
 
@@ -524,27 +546,6 @@ def monitor_of(service: pb.Service) -> float:
     """How many seconds a new task must run to count as stable."""
     config = service.spec.update_config
     return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
-
-
-def _objection(service: pb.Service, node: pb.Node) -> str:
-    """Why a global service has no task on the node."""
-    if node.status.state == pb.NODE_STATE_DOWN:
-        return "down"
-    endpoint = service.spec.endpoint_spec
-    if endpoint.is_router and why_no_routes(node):
-        return "unable to serve routes"
-    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN:
-        return "drained"
-    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_PAUSE:
-        return "paused"
-    constraints = service.spec.task_template.placement.constraints
-    return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")
-
-
-def _why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:
-    objections = [_objection(service, node) for node in nodes]
-    counts = {text: objections.count(text) for text in objections}
-    return ", ".join(f"{count} {text}" for text, count in counts.items()) or "the swarm has no nodes"
 
 
 def _trouble(slot: Slot, failed: pb.Task | None) -> str:

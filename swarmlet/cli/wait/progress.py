@@ -34,6 +34,7 @@ from swarmlet.cli.wait.convergence import (
 )
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left
+from swarmlet.cli.wait.urls import show_urls
 
 BARS_MAX = 20
 """Services with more tasks than this get only the overall line."""
@@ -250,12 +251,22 @@ class ServiceWaiter:
         awaited.error = awaited.publication.error if awaited.is_over else None
         return PUBLICATION_SECONDS
 
-    def conclude(self, others: Iterable[str] = ()) -> None:
-        """Prints the warnings. Raises one CliError for all services that did not converge, and `others`."""
-        for awaited in self.services.values():
-            warn(awaited.publication.warnings if awaited.publication else ())
-            if awaited.outlook is not None and awaited.outlook.is_over and awaited.outlook.gate:
-                click.echo(f"Service {awaited.name}: {awaited.outlook.gate}")
+    def conclude(self, others: Iterable[str] = (), *, quiet: bool = False) -> None:
+        """Prints warnings and URLs. Raises one CliError for the services that failed, and `others`."""
+        warnings: list[str] = []
+        routed = set()
+        for service_id, awaited in self.services.items():
+            warnings += awaited.publication.warnings if awaited.publication else ()
+            if (status := awaited.outlook) is None or not status.is_over:
+                continue
+            if status.gate:
+                click.echo(f"Service {awaited.name}: {status.gate}")
+            if status.unplaced:
+                warnings.append(f"Warning: still without a node, as before the update: {status.unplaced}")
+            if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:
+                routed.add(service_id)
+        warn(dict.fromkeys(warnings))
+        show_urls(self._client, routed, quiet=quiet)
         errors = [each.error for each in self.services.values() if each.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]
         failed = [str(error) for error in errors if not isinstance(error, GaveUp)]
@@ -293,7 +304,7 @@ def wait_for_services(
             waiting.until(lambda: all(each.is_over for each in waiting.services.values()), draw)
         finally:
             display.close()
-        waiting.conclude()
+        waiting.conclude(quiet=quiet)
 
 
 def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:

@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import hostnames
+from swarmlet.cli.wait.urls import expects_certificate
 
 PUBLISHED_TIMEOUT_SECONDS = 15.0
 """How long a node may take until a published port reaches the tasks."""
@@ -21,6 +22,8 @@ LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
 ROUTER_TIMEOUT_SECONDS = 120.0
 """How long the router may take to start; nodes may have to pull its image."""
+CERTIFICATE_TIMEOUT_SECONDS = 15.0
+"""How long the first certificate of a name is waited for, once the routers run."""
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
 _OF_NODES = ("unpublished-port", "no-report")
@@ -66,6 +69,11 @@ class PortWaiter:
             self.missing = response.warnings[0]
             time.sleep(2 * AGAIN_SECONDS)
         self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
+        deadline = time.monotonic() + CERTIFICATE_TIMEOUT_SECONDS
+        while time.monotonic() < deadline and (hosts := _awaited_hosts(response, service.id)):
+            self.missing = f"waiting for the certificate of {hosts[0]}"
+            time.sleep(2 * AGAIN_SECONDS)
+            response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
         # Nodes report once their routers have applied all changes so far.
         _send_request(client, client.get(pb.Service, service.id))
 
@@ -87,6 +95,11 @@ class PortWaiter:
             self.missing = [*faults, *unserved][0]
             time.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, AGAIN_SECONDS_MAX)
+
+
+def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str]:
+    own = (each for each in response.routes if each.service_id == service_id)
+    return [each.route.host for each in own if expects_certificate(each)]
 
 
 def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[str, str]]:

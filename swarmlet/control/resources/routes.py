@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.features import PORT_CHECKS_LEVEL
+from swarmlet.api.revision import Revision
+from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.api.routes.router import why_no_routes
-from swarmlet.api.routes.spec import target_in_task
+from swarmlet.api.routes.spec import route_name, target_in_task
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, router_service
-from swarmlet.store.tables import Tables
+from swarmlet.store.tables import Tables, volumes_of
+from swarmlet.store.volumes import is_pinned
 
 _WARNINGS_MAX = 10
 
@@ -19,24 +23,97 @@ class Routes(ControlBase):
     async def list_routes(self, request: pb.ListRoutesRequest) -> pb.ListRoutesResponse:
         view = self.store.view
         response = _router_status(view)
+        response.warnings.extend(_unchecked_nodes(view))
         async for route, service in in_turns(all_routes(view)):
             response.routes.append(route_status(view, route, service))
         return response
 
 
 def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.RouteStatus:
-    running = filter(taskstate.is_running, view.tasks.find("service", service.id))
+    serving, closed = [], []
+    for task in view.tasks.find("service", service.id):
+        port = target_in_task(route, task.endpoint.spec.routes)
+        if port in task.status.closed_ports.ports:
+            closed.append(task)
+        elif port is not None and taskstate.is_running(task):
+            serving.append(task)
     status = pb.RouteStatus(
         route=route,
         service_id=service.id,
         service_name=service.spec.name,
-        running_tasks=sum(target_in_task(route, task.endpoint.spec.routes) is not None for task in running),
+        running_tasks=len(serving),
+        problem=_port_problem(view, service, closed, serving),
         certificate=certificate_for(view, route.host),
     )
     hide_keys(status.certificate)
     if status.certificate.HasField("issued"):
         status.certificate.issued.ClearField("chain_pem")
     return status
+
+
+def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
+    """Warns if the update to `spec` stops all tasks behind its routes before a new one serves."""
+    service = view.services.by_name(spec.name)
+    if service is None or not spec.endpoint_spec.routes:
+        return []
+    tasks = view.tasks.find("service", service.id)
+    serving = [task for task in tasks if taskstate.is_running(task) and task.endpoint.spec.routes]
+    revision = Revision(pb.Service(spec=spec), view.nodes.get)
+    is_scaled_to_zero = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
+    if not serving or is_scaled_to_zero or not all(map(revision.is_outdated, serving)):
+        return []
+    is_rollback = service.spec == spec and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+    kind = "rollback" if is_rollback else "update"
+    config = spec.rollback_config if is_rollback else spec.update_config
+    is_configured = spec.HasField("rollback_config" if is_rollback else "update_config")
+    parallelism = config.parallelism if is_configured else 1
+    volumes = volumes_of(serving[0]) & volumes_of(pb.Task(spec=spec.task_template))
+    is_bound = volumes and is_pinned(view, spec.task_template.placement)
+    if 0 < parallelism < len(serving) or (config.order == pb.UPDATE_ORDER_START_FIRST and not is_bound):
+        return []
+    if len(serving) > 1:
+        cause = "all its tasks stop at once"
+        cure = f"use --{kind}-parallelism 1 (in a stack: deploy.{kind}_config.parallelism)"
+    elif volumes:
+        cause = f"its only task must release volume {min(volumes)} before the new one starts"
+        cure = "keep the data in a service of its own"
+    else:
+        cause = "its only task stops before the new one starts"
+        cure = f"use --{kind}-order start-first (in a stack: deploy.{kind}_config.order), or run 2 replicas"
+    url = f"https://{route_name(spec.endpoint_spec.routes[0])}"
+    return [f"the {kind} of {spec.name} interrupts {url}: {cause}. To avoid that, {cure}"]
+
+
+def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serving: list[pb.Task]) -> str:
+    """Describes the newest task in `closed` that matters: it has not ended, or nothing has made up for it."""
+    if not closed:
+        return ""
+    revision = Revision(service, view.nodes.get)
+    replaced = {taskstate.place_of(task) for task in serving if not revision.is_outdated(task)}
+
+    def matters(task: pb.Task) -> bool:
+        is_kept = task.desired_state != pb.TASK_STATE_REMOVE and not revision.is_outdated(task)
+        return taskstate.is_desired(task) or (is_kept and taskstate.place_of(task) not in replaced)
+
+    task = max(filter(matters, closed), key=lambda each: each.created_at.ToNanoseconds(), default=None)
+    if task is None:
+        return ""
+    name = task.name if task.slot else f"{service.spec.name} on {view.hostname(task.node_id)}"
+    return f"{name}: {describe_closed(task.status.closed_ports)}"
+
+
+def _unchecked_nodes(view: Tables) -> list[str]:
+    """Warns of nodes that report routed tasks as running whether or not these listen."""
+    names = sorted(
+        view.hostname(node.id)
+        for node in view.nodes
+        if node.description.feature_level < PORT_CHECKS_LEVEL
+        and any(t.endpoint.spec.routes and taskstate.is_running(t) for t in view.tasks.find("node", node.id))
+    )
+    return [
+        f"{name} does not check that tasks listen on the ports of their routes: upgrade Swarmlet there"
+        for name in names[:_WARNINGS_MAX]
+    ]
 
 
 def _router_status(view: Tables) -> pb.ListRoutesResponse:

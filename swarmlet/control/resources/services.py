@@ -32,6 +32,7 @@ from swarmlet.control.resources.revisions import (
     revisions_of,
     spec_of_revision,
 )
+from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.ports import check_ports
@@ -170,6 +171,7 @@ class Services(ControlBase):
         return [
             *unpinned_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
+            *interruption_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]

@@ -1,4 +1,4 @@
-// The routes of a service, each with the state of its certificate. The router's page has those of all services.
+// The routes of a service, each with the state of its certificate and port. The router's page has those of all services.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask } from "./state.js";
@@ -9,7 +9,7 @@ const MARKS = { valid: "ok", pending: "wait", expiring: "warn", expired: "bad", 
 
 export function ServiceRoutes({ service }) {
   const services = service.isRouter ? [...all("service").values()] : [service];
-  const [status, setStatus] = useState({ certificates: {}, warnings: [] });
+  const [status, setStatus] = useState({ certificates: {}, problems: {}, warnings: [] });
   const rows = services.flatMap((each) => each.routes.map((route) => ({ ...route, id: route.name, service: each }))).sort(byName);
   useEffect(() => {
     // A lost connection is announced by the page itself.
@@ -19,6 +19,8 @@ export function ServiceRoutes({ service }) {
     return () => clearInterval(timer);
   }, [rows.map((row) => row.name).join()]);
   const state = (row) => Object.hasOwn(status.certificates, row.name) && status.certificates[row.name];
+  const reasons = (row) => [Object.hasOwn(status.problems, row.name) && status.problems[row.name], state(row).error].filter(Boolean);
+  const below = (row) => reasons(row).length > 0 && reasons(row).map((text) => html`<p class="reason">${text}</p>`);
   const columns = [
     ["Route", (row) => html`<a href="https://${row.name}" target="_blank" rel="noreferrer">${row.name}</a>`],
     service.isRouter && ["Service", (row) => html`<a href=${href("services", row.service)}>${row.service.name}</a>`],
@@ -26,6 +28,6 @@ export function ServiceRoutes({ service }) {
     ["Certificate", (row) => state(row) && html`<${State} is=${MARKS[state(row).word]}>${state(row).word} ${state(row).detail}<//>`],
   ];
   return html`<section><h2>Routes</h2>
-    <${Table} label="Routes" rows=${rows} columns=${columns.filter(Boolean)} below=${(row) => state(row).error && html`<p class="reason">${state(row).error}</p>`} />
+    <${Table} label="Routes" rows=${rows} columns=${columns.filter(Boolean)} below=${below} />
     ${status.warnings.map((text) => html`<p class="reason">${text}</p>`)}</section>`;
 }

@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.revision import IN_PROGRESS
-from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.control.resources.revisions import network_names, rejoin_networks, revisions_of
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
@@ -31,6 +31,7 @@ from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
+    NodeFit,
     age_order,
     ended_at,
     ended_by_itself,
@@ -188,7 +189,7 @@ def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
     failed = next((t for t in recent if _is_of_update(s, t) and _has_failed(s, t)), None)
     if slot.current:
         new = slot.current[0]
-        if _waits_for_node(new) and since and not any(map(was_assigned, slot.tasks)):
+        if _waits_for_node(new) and since and _had_no_node(s, slot, since):
             # There was no room for it before the update either: no reason to hold the update up.
             return _Slot(slot, Progress.DONE, new, has_no_capacity=True)
         is_changing = since > 0 and not reached
@@ -208,6 +209,19 @@ def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
     old = slot.outdated[0]
     serves = s.is_healthy(old) and old.status.state == pb.TASK_STATE_RUNNING
     return _Slot(slot, Progress.OUTDATED if serves else Progress.IDLE, old)
+
+
+def _had_no_node(s: PlanContext, slot: SlotTasks, since: int) -> bool:
+    """Whether the slot was without a node when the update reached it, and has found none since.
+
+    `since` is the position of its first task of the update.
+    """
+    if any(map(was_assigned, slot.tasks[since:])):
+        return False
+    placed = [
+        task for task in slot.tasks[:since] if was_assigned(task) and s.node_fit(task) is not NodeFit.LOST
+    ]
+    return not any(task is slot.tasks[since - 1] or is_desired(task) for task in placed)
 
 
 def _is_of_update(s: PlanContext, task: pb.Task) -> bool:

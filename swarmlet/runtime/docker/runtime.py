@@ -331,6 +331,10 @@ class DockerController(Controller):
             return []
         return endpoint_addresses(self._task, container.inspected, container.host_address)
 
+    def network_namespace(self) -> Path | None:
+        container = self._runtime.container(self._task.id)
+        return Path(f"/proc/{container.pid}/ns/net") if container else None
+
     def port_status(self) -> pb.PortStatus | None:
         container = self._runtime.container(self._task.id)
         return port_status(self._task, container.inspected) if container else None

@@ -393,6 +393,9 @@ class ProcessController(Controller):
                     address.host_ports.append(port)
         return [found[key] for key in sorted(found)]
 
+    def network_namespace(self) -> Path | None:
+        return None
+
     def port_status(self) -> pb.PortStatus | None:
         return None  # The node publishes them, see `endpoint_addresses`.
 

@@ -48,7 +48,7 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
-    waiting.conclude(deployment.refused.values())
+    waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
 
 
 class _Terminal:

@@ -453,3 +453,31 @@ def test_the_patience_is_a_duration_or_seconds(text: str, seconds: float, shown:
 
     assert timeout.seconds == seconds
     assert not shown or str(timeout) == shown
+
+
+# ---- outages and closed ports
+
+
+@pytest.mark.parametrize("had_a_task", [True, False])
+def test_an_update_is_done_without_a_slot_that_had_no_node_before_but_not_without_a_new_one(
+    had_a_task,
+) -> None:
+    watched = Watched(version=6, revision=2)
+    new = {"revision": 2, "image": "nginx:2"}
+    waiting = task(2, PENDING, identifier="waiting", node="", err="no suitable node", **new)
+    lost = [task(2, desired=GONE, age_seconds=60)] if had_a_task else []
+    assert not watched.see(updating(pb.UPDATE_STATE_UPDATING), task(1, **new), waiting, *lost)
+
+    assert watched.see(updating(pb.UPDATE_STATE_COMPLETED), after=6) is had_a_task
+    assert watched.convergence.look(watched.now).unplaced == ("web.2: no suitable node" if had_a_task else "")
+
+
+def test_a_new_service_whose_port_stays_closed_is_not_waited_for_twice() -> None:
+    watched = Watched()
+    assert not watched.see(service(replicas=1), task(1, pb.TASK_STATE_STARTING))
+    assert not watched.see(after=119)
+    failed = task(1, FAILED, err="task: nothing accepts connections on port 81")
+    failed.status.closed_ports.ports.append(81)
+
+    with pytest.raises(NotConverged, match="nothing accepts connections on port 81"):
+        watched.see(failed, after=2)

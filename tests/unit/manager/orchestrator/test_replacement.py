@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.taskstate import is_occupying
 from tests.builders import GIB, a_global_service, a_node, a_service
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
@@ -227,6 +228,67 @@ def test_a_slot_that_had_no_room_before_does_not_hold_up_the_others() -> None:
         cluster.run(60, until=is_completed(cluster))
 
         assert cluster.images() == ["image:2"] * 3
+
+
+@BOTH_ORDERS
+@pytest.mark.parametrize("lost_slot", [1, 2])
+@pytest.mark.parametrize("seconds_before", [0, 10])
+def test_a_slot_that_has_lost_its_node_does_not_hold_up_the_others(order, lost_slot, seconds_before) -> None:
+    service = a_web(2, parallelism=1, order=order)
+    one_per_node(service)
+    with settled(service, nodes=2) as cluster:
+        (node,) = (cluster.view.nodes.get(t.node_id) for t in cluster.running() if t.slot == lost_slot)
+        cluster.unreachable.add(node.id)
+        cluster.set_node(node, state=pb.NODE_STATE_DOWN)
+        cluster.run(seconds_before)
+
+        cluster.update_service(image="image:2")
+        cluster.run(25, until=is_completed(cluster))
+
+        assert cluster.images() == ["image:2"]
+        cluster.unreachable.clear()
+        cluster.set_node(node, state=pb.NODE_STATE_READY)
+        cluster.run(20)
+        assert (cluster.images(), update_state(cluster)) == (["image:2"] * 2, pb.UPDATE_STATE_COMPLETED)
+
+
+def test_a_task_that_waits_for_the_port_of_a_removed_route_is_replaced_at_once(monkeypatch: Any) -> None:
+    def behaviour_of(task: pb.Task) -> Behaviour:
+        return Behaviour(start_seconds=120.0 if len(task.endpoint.spec.routes) > 1 else 0.1)
+
+    monkeypatch.setattr("tests.unit.manager.harness.behaviour_of", behaviour_of)
+    good, wrong = pb.Route(host="a.test", target_port=80), pb.Route(host="b.test", target_port=81)
+    service, node = a_web(1), a_node()
+    service.spec.endpoint_spec.routes.append(good)
+    node.description.engine.runtime, node.description.feature_level = "docker", FEATURE_LEVEL
+    with Cluster(node, service) as cluster:
+        cluster.run(10)
+        cluster.update_service(endpoint_spec=pb.EndpointSpec(routes=[wrong]))
+        cluster.run(10)
+        assert [(t.status.state, len(t.endpoint.spec.routes)) for t in cluster.wanted()] == [
+            (pb.TASK_STATE_STARTING, 2)
+        ]
+
+        def remove_route(tx: Any) -> None:
+            with tx.edit(cluster.service()) as changed:
+                changed.spec_version.index += 1
+                del changed.spec.endpoint_spec.routes[1]
+
+        cluster.commit(remove_route)
+        cluster.run(10)
+
+        assert len(cluster.running()) == 1
+
+
+def test_a_second_update_that_no_node_can_take_fails_like_the_first() -> None:
+    with settled(a_web(1)) as cluster:
+        for disk in ("ssd", "nvme"):
+            nowhere = pb.TaskSpec(placement=pb.Placement(constraints=[f"node.labels.disk=={disk}"]))
+            cluster.update_service(task_template=nowhere)
+            cluster.run(60)
+
+            assert is_paused(cluster)()
+            assert disk in cluster.service().update_status.message
 
 
 def test_an_update_of_what_runs_nowhere_is_complete_when_it_runs() -> None:

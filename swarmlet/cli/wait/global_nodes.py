@@ -1,0 +1,31 @@
+"""Why nodes have no task of a global service, for the commands that wait for it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.routes.router import availability_for, why_no_routes
+
+
+def objection(service: pb.Service, node: pb.Node) -> str:
+    """Why a global service has no task on the node."""
+    if node.status.state == pb.NODE_STATE_DOWN:
+        return "down"
+    endpoint = service.spec.endpoint_spec
+    if endpoint.is_router and why_no_routes(node):
+        return "unable to serve routes"
+    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN:
+        return "drained"
+    if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_PAUSE:
+        return "paused"
+    constraints = service.spec.task_template.placement.constraints
+    return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")
+
+
+def why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:
+    """Counts the nodes by their objection."""
+    objections = [objection(service, node) for node in nodes]
+    counts = {text: objections.count(text) for text in objections}
+    return ", ".join(f"{count} {text}" for text, count in counts.items()) or "the swarm has no nodes"

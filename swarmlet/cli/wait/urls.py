@@ -1,0 +1,41 @@
+"""The URLs with which a deployment ends, each with what it still lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import UTC, datetime
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.routes.spec import route_name
+from swarmlet.ca.certificate_state import NO_ADDRESS, state_of
+from swarmlet.cli.client import Client
+from swarmlet.cli.requests import warn
+
+
+def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> None:
+    """Prints a line for each route of the services. With `quiet`, only warns of those that lack something."""
+    routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if service_ids else ()
+    for route in (each for each in routes if each.service_id in service_ids):
+        url, lacking = f"https://{route_name(route.route)}", "; ".join(_lacking(route))
+        if lacking:
+            warn([f"Warning: {url} is not ready: {lacking}"])
+        elif not quiet:
+            click.echo(f"{route.service_name} is at {url}")
+
+
+def expects_certificate(route: pb.RouteStatus) -> bool:
+    """Whether the route's first certificate may come within seconds. A new router fails the first checks."""
+    state = state_of(route.certificate, datetime.now(UTC))
+    return state.word == "pending" and NO_ADDRESS not in state.error
+
+
+def _lacking(route: pb.RouteStatus) -> list[str]:
+    found = [] if route.running_tasks else [route.problem or "no task serves it"]
+    state = state_of(route.certificate, datetime.now(UTC))
+    if state.word == "expired":
+        found.append(f"its certificate is {state}")
+    elif state.word in ("pending", "failed"):
+        found.append(f"it has no certificate yet ({state.error or 'see `swarmlet route ls`'})")
+    return found
