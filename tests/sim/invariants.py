@@ -61,6 +61,8 @@ class InvariantChecker:
         self._started_at: dict[tuple[str, str], float] = {}
         self._lost_power_at: dict[str, float] = {}
         self._starts_first: set[str] = set()
+        self._evacuated: set[object] = set()
+        """The slots in which a replica on a drained node has got a successor."""
         self._leaders: dict[int, str] = {}
         self._changes: list[tuple[int, str, str]] = []
         self._apart_at = float("-inf")
@@ -143,6 +145,7 @@ class InvariantChecker:
                 case None, pb.Task() as new:
                     if new.moves_from:
                         self._starts_first.add(new.service_id)
+                    self._note_evacuation(new)
                     self.check_no_address_is_given_twice(new)
                     self.check_slot_is_given_once(new)
                     self._rollouts.task_created(new)
@@ -154,6 +157,15 @@ class InvariantChecker:
         except Exception as error:
             self.violation(f"the judge failed: {error!r}")
         return False
+
+    def _note_evacuation(self, new: pb.Task) -> None:
+        view = self.truth.view
+        service = view.services.get(new.service_id)
+        others = filter(taskstate.is_running, view.tasks.find("slot", slot_key(new)))
+        nodes = filter(None, (view.nodes.get(task.node_id) for task in others))
+        is_drained = any(node.spec.availability == pb.NODE_AVAILABILITY_DRAIN for node in nodes)
+        if is_drained and service is not None and service.spec.mode.replicated.replicas > 1:
+            self._evacuated.add(slot_key(new))
 
     def _note(self, change: Change) -> None:
         now = self._loop.time()
@@ -290,7 +302,7 @@ class InvariantChecker:
             self.violation(f"{_name(self._task(host, task_id))} was started twice on {host}")
 
     def check_slot_is_not_overrun(self, host: str, task_id: str) -> None:
-        """One task of a slot runs; two where the service starts the new one first.
+        """One task of a slot runs; two where the new one starts first: by the update order, or in a drain.
 
         Not counted are tasks on a node that has been DOWN since they were started, or was
         when they were given up (nobody can stop them, so Swarm too starts others), and tasks
@@ -313,7 +325,7 @@ class InvariantChecker:
                 waited = now - unwanted_at
                 if not was_down and waited <= GRACE_SECONDS + PREDECESSOR_SECONDS:
                     running.append(f"{other_id[:5]} on {other.name}")
-        limit = 2 if task.service_id in self._starts_first else 1
+        limit = 2 if task.service_id in self._starts_first or slot_key(task) in self._evacuated else 1
         if len(running) > limit:
             self.violation(f"{len(running)} tasks of {_name(task)}'s slot run: {', '.join(running)}")
 
