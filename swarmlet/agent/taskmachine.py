@@ -183,26 +183,23 @@ class TaskMachine:
         """Waits for the task's routed ports; False if it completes first. Raises TaskFailed."""
         if not routed_ports.routed_ports(self.task):
             return True
-        is_open = False
-
-        async def wait() -> None:
-            nonlocal is_open
-            seconds = routed_ports.timeout_of(self.task)
-            try:
-                await asyncio.wait_for(self._until_ports_open(), seconds)
-            except TimeoutError:
-                closed = self.status.closed_ports
-                reason = describe_closed(closed) if closed.ports else "its routed ports are closed"
-                raise PortsClosed(f"task: after {seconds:.0f} s, {reason}") from None
-            is_open = True
-
         try:
-            for ended in await first_of(self.controller.wait(), wait()):
-                ended.result()
+            first, *_ = await first_of(self.controller.wait(), self._ports_open_in_time())
+            return bool(first.result())
         except PortsClosed:
             await self._stop()
             raise
-        return is_open
+
+    async def _ports_open_in_time(self) -> bool:
+        """Returns True, or raises PortsClosed."""
+        seconds = routed_ports.timeout_of(self.task)
+        try:
+            await asyncio.wait_for(self._until_ports_open(), seconds)
+        except TimeoutError:
+            closed = self.status.closed_ports
+            reason = describe_closed(closed) if closed.ports else "its routed ports are closed"
+            raise PortsClosed(f"task: after {seconds:.0f} s, {reason}") from None
+        return True
 
     async def _until_ports_open(self) -> None:
         namespace = self.controller.network_namespace()

@@ -112,3 +112,30 @@ async def test_the_dashboard_names_a_wrong_port(site):
         await page.go(f"{await page.run('location.origin')}/services/wrong")
 
         await page.sees("wrong.1: nothing accepts connections on port 8080 (the task listens on 8000)")
+
+
+def test_a_lost_node_holds_up_no_update_and_keeps_no_addresses(site):
+    def versions():
+        ids = (task["ID"] for task in site.commands.tasks("spread") if task["Node"])
+        return [site.swarmlet("inspect", "-f", "{{.Spec.ContainerSpec.Env}}", each).strip() for each in ids]
+
+    site.swarmlet("service", "rm", "shop", "slow")
+    site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "3s")
+    # Six addresses: the gateway, the service and four tasks.
+    site.swarmlet("network", "create", "--driver=overlay", "--subnet=10.35.0.0/29", "full")
+    site.create("full", "--replicas=4", "--network=full")
+    site.create("spread", "--replicas=3", "--replicas-max-per-node=1", "--env=VERSION=1")
+    assert "worker1" in running_on(site, "full")
+
+    site.commands.lab("kill", "worker1")
+    site.until(
+        lambda: len([n for n in running_on(site, "full") if n != "worker1"]) == 4, "four run elsewhere"
+    )
+    output = site.swarmlet("service", "update", "--env-add=VERSION=2", "spread", errors=True)
+
+    assert "Warning: still waiting for a node: spread." in output
+    assert versions() == ["[VERSION=2]"] * 2
+    site.commands.lab("start", "worker1")
+    site.until(lambda: versions() == ["[VERSION=2]"] * 3, "the node that has returned runs the new version")
+    site.swarmlet("service", "update", "--force", "full")
+    assert "worker1" in running_on(site, "full")

@@ -34,6 +34,7 @@ def route() -> None:
 def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     """List routes, with the state of their certificates
 
+    TASKS counts those that serve; a warning names tasks that do not listen on the route's port.
     Routes are added with "service create --route" and "service update --route-add".
     """
     from swarmlet.api.routes.spec import route_name

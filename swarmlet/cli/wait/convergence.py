@@ -10,7 +10,7 @@ has converged when each of its tasks
 or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
 failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
 has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also ends where an update is
-held at its canaries.
+held at its canaries, and does not include replicas that had no node before the command.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class ConvergenceStatus:
     unpublished: str = ""
     """Which published ports do not answer yet, although all tasks run."""
     unplaced: str = ""
-    """The slots that had no node before the completed update and have none now, with the reason."""
+    """The slots that had no node before the command and have none now, with the reason."""
     gate: str = ""
     """What holds the update back: a pre_start step at work, or what the user has to decide."""
     is_before_start: bool = False
@@ -433,16 +433,26 @@ class Convergence:
 
     def _unplaced(self, status: ConvergenceStatus) -> str:
         """As `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
-        version = status.service.spec_version.index
         left = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
-        if not self._has_rolled or not status.up or len(status.slots) < status.total:
-            return ""
-        earlier = {_key(task) for task in self._tasks.values() if task.spec_version.index < version}
-        serving = {_key(task) for task in self._tasks.values() if is_running(task)}
         is_waiting = all(s.task.status.state < pb.TASK_STATE_ASSIGNED and s.trouble for s in left.values())
-        if not is_waiting or not left.keys() <= earlier - serving:
+        if (
+            not is_waiting
+            or not status.up
+            or len(status.slots) < status.total
+            or is_job(status.service.spec.mode)
+        ):
+            return ""
+        tasks, version = self._tasks.values(), status.service.spec_version.index
+        earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
+        # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
+        excused = {_key(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
+        if not left.keys() <= excused - {_key(task) for task in tasks if is_running(task)}:
             return ""
         return told(together((slot.name, slot.trouble) for slot in left.values()))
+
+    def _is_on_lost_node(self, task: pb.Task) -> bool:
+        node = self._nodes().get(task.node_id)
+        return node is not None and node.status.state == pb.NODE_STATE_DOWN
 
     def _is_tolerated(self, status: ConvergenceStatus) -> bool:
         """Whether no more tasks fail than the update's configuration tolerates."""

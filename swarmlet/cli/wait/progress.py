@@ -262,7 +262,7 @@ class ServiceWaiter:
             if status.gate:
                 click.echo(f"Service {awaited.name}: {status.gate}")
             if status.unplaced:
-                warnings.append(f"Warning: still without a node, as before the update: {status.unplaced}")
+                warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:
                 routed.add(service_id)
         warn(dict.fromkeys(warnings))

@@ -66,10 +66,12 @@ def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
     kind = "rollback" if is_rollback else "update"
     config = spec.rollback_config if is_rollback else spec.update_config
     is_configured = spec.HasField("rollback_config" if is_rollback else "update_config")
-    parallelism = config.parallelism if is_configured else 1
+    at_once = (config.parallelism if is_configured else 1) or len(serving)
+    if spec.canary.tasks and not is_rollback:
+        at_once = min(at_once, spec.canary.tasks)
     volumes = volumes_of(serving[0]) & volumes_of(pb.Task(spec=spec.task_template))
-    is_bound = volumes and is_pinned(view, spec.task_template.placement)
-    if 0 < parallelism < len(serving) or (config.order == pb.UPDATE_ORDER_START_FIRST and not is_bound):
+    must_stop_first = bool(volumes) and _stays_on_its_node(view, spec.task_template.placement)
+    if at_once < len(serving) or (config.order == pb.UPDATE_ORDER_START_FIRST and not must_stop_first):
         return []
     if len(serving) > 1:
         cause = "all its tasks stop at once"
@@ -82,6 +84,11 @@ def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
         cure = f"use --{kind}-order start-first (in a stack: deploy.{kind}_config.order), or run 2 replicas"
     url = f"https://{route_name(spec.endpoint_spec.routes[0])}"
     return [f"the {kind} of {spec.name} interrupts {url}: {cause}. To avoid that, {cure}"]
+
+
+def _stays_on_its_node(view: Tables, placement: pb.Placement) -> bool:
+    """Whether the successor of a task with volumes gets the same node."""
+    return is_pinned(view, placement) or placement.sticky_volumes or len(view.nodes) == 1
 
 
 def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serving: list[pb.Task]) -> str:

@@ -1,13 +1,14 @@
 """What `route ls` and updates say about the tasks behind a route."""
 
 from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.resources.routes import interruption_warnings, route_status
-from tests.builders import a_cluster, a_service, a_task, make_store
+from swarmlet.control.resources.routes import Routes, interruption_warnings, route_status
+from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 ROUTE = pb.Route(host="shop.test", target_port=8080)
 CLOSED = pb.ClosedPorts(ports=[8080], listening=["80"])
@@ -50,6 +51,21 @@ def test_a_failure_is_forgotten_once_its_slot_serves_or_the_service_has_changed(
     assert status_of(service, failed) == (0, "")
 
 
+@pytest.mark.parametrize(("level", "is_named"), [(3, True), (FEATURE_LEVEL, False)])
+async def test_a_node_that_does_not_check_the_ports_of_its_tasks_is_named(level, is_named):
+    service, node = routed(), a_node("old")
+    node.description.feature_level = level
+    task = task_of(service)
+    task.node_id = node.id
+    control = Mock(store=make_store(a_cluster(), node, service, task))
+
+    response = await Routes.list_routes(control, pb.ListRoutesRequest())
+
+    assert (
+        any(text.startswith("old does not check that tasks listen") for text in response.warnings) is is_named
+    )
+
+
 def warnings_of(service, *, image="image:2"):
     tasks = [task_of(service, slot + 1) for slot in range(service.spec.mode.replicated.replicas)]
     cluster, spec = a_cluster(), deepcopy(service.spec)
@@ -90,4 +106,5 @@ def test_an_update_that_interrupts_no_route_does_not_warn():
     assert not warnings_of(routed(replicas=2))
     assert not warnings_of(routed(replicas=1, update_config=START_FIRST))
     assert not warnings_of(routed(replicas=1), image="")
+    assert not warnings_of(routed(replicas=3, update_config=pb.UpdateConfig(), canary={"tasks": 1}))
     assert not warnings_of(a_service(replicas=1))

@@ -36,8 +36,9 @@ Decorated = Callable[..., Any]
 
 CREATE_HELP = """Create a new service
 
-Waits until all tasks run and are healthy, and have been so for --update-monitor, unless
---detach is given. A task that exits with 0 is complete unless --restart-condition restarts it.
+Waits until all tasks run, are healthy and listen on the ports of their routes, and have done so
+for --update-monitor, unless --detach is given. A task that exits with 0 is complete unless
+--restart-condition restarts it.
 """
 
 UPDATE_HELP = """Update a service

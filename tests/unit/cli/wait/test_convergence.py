@@ -472,6 +472,19 @@ def test_an_update_is_done_without_a_slot_that_had_no_node_before_but_not_withou
     assert watched.convergence.look(watched.now).unplaced == ("web.2: no suitable node" if had_a_task else "")
 
 
+@pytest.mark.parametrize(("state", "is_over"), [(pb.NODE_STATE_DOWN, True), (pb.NODE_STATE_READY, False)])
+def test_an_unchanged_service_of_a_stack_is_not_waited_for_while_a_replicas_node_is_down(
+    state, is_over
+) -> None:
+    lost = node(2, "lost")
+    lost.status.state = state
+    watched = Watched(node(1, "up"), lost, is_changed=False)
+    waiting = task(2, PENDING, identifier="waiting", node="", err="no suitable node")
+    watched.see(service(replicas=2), task(1), waiting, task(2, desired=GONE, node=lost.id, age_seconds=60))
+
+    assert watched.see(after=6) is is_over
+
+
 def test_a_new_service_whose_port_stays_closed_is_not_waited_for_twice() -> None:
     watched = Watched()
     assert not watched.see(service(replicas=1), task(1, pb.TASK_STATE_STARTING))
