@@ -35,6 +35,25 @@ services:
         environment: {{WHO: step}}
     x-swarmlet: {{update_canary: 1, pre_start_timeout: 1m}}
 """
+DEPENDENTS = """
+x-app: &app
+  image: app:{version}
+  command:
+    - sh
+    - -c
+    - echo $$SWARMLET_SERVICE_NAME {version} $$(cat $$SWARMLET_CONFIGS_DIR/cf) >>{log}; exec sleep 3600
+  configs: [cf]
+  healthcheck: {{test: "true", interval: 200ms}}
+  deploy: {{update_config: {{monitor: 100ms}}}}
+services:
+  web:
+    <<: *app
+    pre_start:
+      - command: sh -c 'echo migrated {version} $$(cat $$SWARMLET_CONFIGS_DIR/cf) >>{log}; test ! -e {locked}'
+  careful: {{<<: *app, depends_on: {{web: {{condition: service_healthy}}}}}}
+  worker: {{<<: *app, depends_on: [web]}}
+configs: {{cf: {{content: config-{version}}}}}
+"""
 
 
 @contextmanager
@@ -147,6 +166,36 @@ def test_a_stack_says_why_pre_start_failed_and_deploying_again_tries_again(
         assert images(calm, "shop_app") == {"app:1": 1, "app:2": 1}
     finally:
         calm.swarmlet("stack", "rm", "shop")
+
+
+def test_services_that_depend_on_a_failed_step_keep_their_image_and_config(
+    calm: Commands, tmp_path: Path
+) -> None:
+    def deploy(version: int, *, fails: bool = False) -> tuple[str, list[str]]:
+        text = DEPENDENTS.format(version=version, log=tmp_path / "log", locked=tmp_path / "locked")
+        (tmp_path / "log").write_text("")
+        said = calm.swarmlet(
+            "stack", "deploy", "--resolve-image=never", "-c", "-", "site", stdin=text, fails=fails
+        )
+        return said, (tmp_path / "log").read_text().splitlines()
+
+    def started_in(version: int, lines: list[str]) -> bool:
+        first, second, *others = (line.removesuffix(f" {version} config-{version}") for line in lines)
+        return (first, second, sorted(others)) == ("migrated", "site_web", ["site_careful", "site_worker"])
+
+    try:
+        assert started_in(1, deploy(1)[1])
+
+        (tmp_path / "locked").touch()
+        said, lines = deploy(2, fails=True)
+        assert lines == ["migrated 2 config-2"]
+        assert "service site_worker was not deployed, because it depends on site_web" in said
+        assert [images(calm, f"site_{name}") for name in ("web", "careful", "worker")] == [{"app:1": 1}] * 3
+
+        (tmp_path / "locked").unlink()
+        assert started_in(2, deploy(2)[1])
+    finally:
+        calm.swarmlet("stack", "rm", "site")
 
 
 def test_a_one_off_task_has_streams_a_terminal_and_an_exit_code(calm: Commands) -> None:

@@ -35,7 +35,7 @@ def programs() -> Path:
 def write_image(file: Path) -> None:
     """A root file system with busybox; `/start` runs the server as user 70, with its data below /data."""
     binaries = programs()
-    server = [binaries / "postgres", binaries / "initdb"]
+    server = [binaries / "postgres", binaries / "initdb", binaries / "psql"]
     linked = set(re.findall(r"(/\S+) \(0x", subprocess.check_output(["ldd", *server], text=True)))
     modules = [binaries.parent / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
     with (

@@ -39,10 +39,11 @@ def test_a_migration_waits_for_its_database_also_without_a_condition() -> None:
           api: {image: a, depends_on: [db, elsewhere], pre_start: [{command: migrate}]}
           db: {image: a}
           web: {image: a, depends_on: [db], x-swarmlet: {pre_start: [{command: migrate}]}}
+          worker: {image: a, depends_on: [api, db, web]}
         """
     )
 
-    assert stack.needs == {"api": ["db"], "db": [], "web": ["db"]}
+    assert stack.needs == {"api": ["db"], "db": [], "web": ["db"], "worker": ["api", "web"]}
 
 
 def test_what_dockers_client_forgets_is_sent() -> None:
