@@ -255,6 +255,9 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
     current = state.services.get(spec.name)
     if current is not None:
         spec.task_template.force_update = current.spec.task_template.force_update
+        if spec.name in state.failed:
+            # Otherwise the same file could never get past a migration that has failed once.
+            spec.task_template.force_update += 1
         keep_scale(spec.mode, current.spec.mode)
     return spec
 

@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.references import versions_of
+from swarmlet.stack.tasks import has_failed_for_good
 
 
 class Cluster(Protocol):
@@ -40,6 +41,8 @@ class State:
     """All services that use one of the stack's own secrets or configs, in any version."""
     same_versions: Set[str] = frozenset()
     """The ids of earlier versions that they use, and that have the stack's content."""
+    failed: Set[str] = frozenset()
+    """The names of the services that others need to be complete, and whose last run has failed."""
 
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
@@ -80,6 +83,7 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
     }
 
     return State(
+        failed=await _failed(cluster, stack, services),
         users=users,
         same_versions={each for each, spec in earlier.items() if await _has_content(cluster, each, spec)},
         services=services,
@@ -114,6 +118,15 @@ def payloads_of(stack: Stack) -> dict[tuple[str, str], pb.SecretSpec | pb.Config
         **{("secret", spec.name): spec for spec in stack.secrets},
         **{("config", spec.name): spec for spec in stack.configs},
     }
+
+
+async def _failed(cluster: Cluster, stack: Stack, services: Mapping[str, pb.Service]) -> set[str]:
+    names = {spec.name for key, spec in stack.services.items() if key in stack.completing}
+    tasks: dict[str, list[pb.Task]] = {services[name].id: [] for name in sorted(names & services.keys())}
+    if tasks:
+        for task in (await cluster("list_tasks", filters=[pb.Filter(key="service", values=tasks)])).tasks:
+            tasks[task.service_id].append(task)
+    return {name for name, s in services.items() if s.id in tasks and has_failed_for_good(s, tasks[s.id])}
 
 
 async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | pb.ConfigSpec) -> bool:

@@ -84,6 +84,15 @@ def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
     return [(slot, "") for slot in range(1, number + 1)]
 
 
+def has_failed_for_good(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
+    """Whether a job, or a service that runs once, has a task that has failed and is not restarted."""
+    if schedule_of(service.spec.mode) is not None:
+        return False
+    run = [t for t in tasks if not t.one_off and t.job_iteration == service.job_status.job_iteration]
+    slots = _taken_slots(run, Revision(service, lambda _: None)).values()
+    return any(_is_given_up(task) and task.status.state != pb.TASK_STATE_COMPLETE for task in slots)
+
+
 def slot_of(task: pb.Task) -> Slot:
     return task.slot, "" if task.slot else task.node_id
 

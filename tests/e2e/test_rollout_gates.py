@@ -44,7 +44,7 @@ x-app: &app
     - echo $$SWARMLET_SERVICE_NAME {version} $$(cat $$SWARMLET_CONFIGS_DIR/cf) >>{log}; exec sleep 3600
   configs: [cf]
   healthcheck: {{test: "true", interval: 200ms}}
-  deploy: {{update_config: {{monitor: 100ms}}}}
+  deploy: {{update_config: {{monitor: 100ms, failure_action: rollback}}}}
 services:
   web:
     <<: *app

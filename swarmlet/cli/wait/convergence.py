@@ -193,6 +193,11 @@ class Convergence:
         return self._service is not None and self._service.version.index >= self._change.version.index
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the update was paused, or is being rolled back."""
+        return bool(self._cause)
+
+    @property
     def name(self) -> str:
         return (self._service or self._change).spec.name or self.service_id
 

@@ -122,7 +122,10 @@ class PendingService:
     @property
     def has_come_up(self) -> bool:
         """Whether services that depend on it may start: its tasks are healthy, or complete if it is a job."""
-        return self.outlook is not None and (self.is_over or self.outlook.all_up)
+        if self.outlook is None or self.convergence.has_failed:
+            # After a rollback, the tasks that are up are the old ones.
+            return False
+        return self.is_over or self.outlook.all_up
 
 
 class ServiceWaiter:

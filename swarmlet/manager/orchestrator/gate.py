@@ -35,6 +35,16 @@ def is_due(service: pb.Service) -> bool:
     return is_unseen(service) or (is_held_back(service) and service.update_status.state not in _AT_THE_GATE)
 
 
+def replicas_due(s: PlanContext) -> int:
+    """How many slots a replicated service may fill now: those that an update adds wait for its steps."""
+    service = s.service
+    replicas = service.spec.mode.replicated.replicas
+    if service.gate.stage != pb.ROLLOUT_STAGE_PRE_START or s.is_paused:
+        return replicas
+    # Scaling during the update changes the previous spec too, so it does not wait.
+    return min(replicas, service.previous_spec.mode.replicated.replicas)
+
+
 @edit
 def review(tx: Transaction, service_id: str, now: datetime) -> None:
     """Brings the gate up to date with the spec."""

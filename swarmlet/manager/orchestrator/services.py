@@ -165,7 +165,7 @@ def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
     for slot in (yield from _superfluous(s, list(taken.values()), len(taken) - replicas)):
         del kept[slot.number]
     free = (number for number in count(1) if number not in taken)
-    new_numbers = list(islice(free, max(replicas - len(taken), 0)))
+    new_numbers = list(islice(free, max(gate.replicas_due(s) - len(taken), 0)))
     for number in new_numbers[:NEW_SLOTS_PER_PASS_MAX]:
         plan.edits.append(fill(s, number, "", by_number.get(number, [])))
     if len(new_numbers) > NEW_SLOTS_PER_PASS_MAX:

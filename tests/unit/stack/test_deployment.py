@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.stack.preview import preview_rollback
 from swarmlet.store.history import REVISIONS_SHOWN
+from tests.unit.manager.harness import BEHAVIOURS
 from tests.unit.stack.releases import SHOP, RecordingSwarm, shop
 
 FIRST = ["app:1 site1 pw1"] * 3
@@ -181,3 +182,29 @@ def test_a_rollback_names_a_removed_network_and_takes_a_new_one_of_that_name(req
         (task,) = swarm.running("shop_web")
         assert [each.network.id for each in task.networks_attachments] == [again]
         assert swarm.revisions("web")[-1].restores == 1
+
+
+@pytest.mark.parametrize("mode", ["replicated", "replicated-job"])
+def test_a_migration_that_has_failed_runs_again_with_the_same_file_until_it_completes(
+    mode, monkeypatch
+) -> None:
+    text = f"""
+    services:
+      migrate: {{image: migration, deploy: {{mode: {mode}, restart_policy: {{condition: none}}}}}}
+      web: {{image: web, depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}
+    """
+    with RecordingSwarm() as swarm:
+        for behaviour in ("short", "short", "done"):
+            monkeypatch.setitem(BEHAVIOURS, "migration", BEHAVIOURS[behaviour])
+            (tasks,) = (c.tasks for c in swarm.preview(shop(1, text)).changes if c.name == "shop_migrate")
+            swarm.deploy_in_order(shop(1, text))
+
+            assert len(tasks.created) + len(tasks.replaced) == 1
+            assert [name for name, _ in swarm.new_tasks()].count("migrate") == 1
+        assert swarm.preview(shop(1, text)).changes == []
+
+
+def test_replicas_that_a_deployment_adds_wait_for_its_steps(swarm) -> None:
+    swarm.deploy_in_order(shop(2, SHOP.replace("replicas: 3", "replicas: 4")))
+
+    assert [given for name, given in swarm.new_tasks() if name == "web"] == ["app:2 site2 pw2"] * 4
