@@ -119,6 +119,7 @@ def _line(node_id: str, task: pb.Task, record: LogRecord) -> pb.LogLine:
         stream=record.stream,
         data=record.data,
         details=record.details,
+        has_carriage_return=record.has_carriage_return,
     )
     line.timestamp.FromDatetime(record.timestamp)
     return line

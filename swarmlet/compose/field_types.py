@@ -204,6 +204,16 @@ class Integer(FieldType):
             place.warn(OCTAL)
 
 
+@dataclass(frozen=True)
+class Limit(Integer):
+    """A number for which -1 means no limit, which is 0 in the API."""
+
+    least: int = -1
+
+    def to_api(self, value: int) -> int:
+        return max(value, 0)
+
+
 class Count(Integer):
     """A number for which zero differs from a missing value."""
 

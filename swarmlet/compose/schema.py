@@ -19,6 +19,7 @@ from swarmlet.compose.field_types import (
     Flag,
     Integer,
     Items,
+    Limit,
     Location,
     Merged,
     Named,
@@ -123,7 +124,7 @@ DEPLOY = Record(
         "rollback_config": replace(_ROLLOUT, api="RollbackConfig"),
         "resources": Record(
             {
-                "limits": Record({**_AMOUNTS, "pids": Integer(api="Pids")}, api="Limits"),
+                "limits": Record({**_AMOUNTS, "pids": Limit(api="Pids")}, api="Limits"),
                 "reservations": Record(
                     {**_AMOUNTS, "generic_resources": Items(_GENERIC_RESOURCE, api="GenericResources")},
                     unused=("devices",),
@@ -337,7 +338,7 @@ SERVICE = _Service(
         "mem_reservation": Size(),
         "networks": Attachments(_ATTACHMENT),
         "oom_score_adj": Integer(least=-1000, api="OomScoreAdj"),
-        "pids_limit": Integer(),
+        "pids_limit": Limit(),
         "ports": Ports(Port(PORT)),
         "pre_start": _PRE_START,
         "profiles": Items(Text()),

@@ -109,11 +109,14 @@ class Healthcheck(Record):
 
 
 class Hosts(Items):
-    """`name:address`, from a list or a mapping."""
+    """`name:address`, from a list, or from a mapping of names to one address or a list of them."""
 
     def read(self, value: Any, place: Location) -> list[str]:
         if isinstance(value, dict):
-            pairs = Pairs().read(value, place).items()
+            single = {host: each for host, each in value.items() if not isinstance(each, list)}
+            pairs = list(Pairs().read(single, place).items())
+            for host in (host for host in value if host not in single):
+                pairs += ((host, each) for each in Items(Text()).read(value[host], place / host))
             return sorted(f"{host}:{_bare(str(address))}" for host, address in pairs)
         found = []
         for entry in super().read(value, place):

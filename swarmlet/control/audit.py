@@ -227,6 +227,8 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     if isinstance(request, pb.RunTaskRequest):
         return _run_event(view, request)
     action, _, kind = call.operation.name.partition("_")
+    if isinstance(request, pb.RecordBackupRequest):
+        action, kind = "backup", "cluster"
     # Docker has no events of tasks: what users do with one is an event of its service.
     kind = "service" if kind == "task" else kind
     event = pb.Event(type=kind or "cluster", action=action)

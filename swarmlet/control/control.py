@@ -26,6 +26,7 @@ from swarmlet.control.resources import volume_calls, volume_moves
 from swarmlet.control.resources.access import AccessTokens
 from swarmlet.control.resources.backups import Backups, list_snapshots
 from swarmlet.control.resources.clusters import Clusters
+from swarmlet.control.resources.images import Images
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
@@ -51,6 +52,7 @@ class Control(
     Previews,
     Services,
     Revisions,
+    Images,
     Webhooks,
     Tasks,
     Payloads,
@@ -83,10 +85,6 @@ class Control(
         await self.consensus.barrier()
         return pb.ReadIndexResponse(index=self.store.applied_index)
 
-    def pull_auth(self, service_id: str) -> bytes:
-        service = self.store.view.services.get(service_id)
-        return b"" if service is None else service.spec.task_template.container_spec.pull_auth
-
     def events(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse, None]:
         return self.event_log.read(request)
 
@@ -109,6 +107,12 @@ class Control(
             raise NotFound(f"task {request.task_id} not found")
         await self.store.record(operation_id=request.operation_id)
         return pb.RecordExecResponse(index=self.store.applied_index)
+
+    async def record_backup(self, request: pb.RecordBackupRequest) -> pb.RecordBackupResponse:
+        if not self.consensus.is_leader:
+            raise not_leader(self.consensus)
+        await self.store.record(operation_id=request.operation_id)
+        return pb.RecordBackupResponse(index=self.store.applied_index)
 
     def run_task(self, requests: AsyncIterator[pb.RunTaskRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
         return self._once(self.runs.run(requests, own_id=self.consensus.node_id))

@@ -169,9 +169,6 @@ class ForwardingControl(ControlInterface):
         except ConnectionLost as error:
             raise UnknownOutcome("the manager that relayed the command was lost") from error
 
-    def pull_auth(self, service_id: str) -> bytes:
-        return self.control.pull_auth(service_id)
-
     # ---- the way to the leader
 
     def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:

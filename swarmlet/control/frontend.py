@@ -9,12 +9,11 @@ from datetime import UTC, datetime
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Unavailable
+from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.api.logposition import LogPosition
 from swarmlet.control.forwarding import DEADLINE_SECONDS
 from swarmlet.control.interface import CallOptions, ControlInterface, Unary
-from swarmlet.registry.pinning import pin, warnings_of
-from swarmlet.registry.reference import have_same_registry
+from swarmlet.registry.pinning import PinnedImage, outdated_error, pin, warnings_of
 
 LEADERLESS_TIMEOUT_SECONDS: Final = 30.0
 """How long a reader waits for a new leader."""
@@ -72,17 +71,21 @@ async def followed_logs(
 async def pin_image(node: Node, task: pb.TaskSpec, current: pb.Service | None = None) -> list[str]:
     """Pins the task's image to its digest; returns warnings if no digest can be found.
 
-    `current`: the service to be updated; its stored credentials are used if the new image has the same
-    registry. Only for users who may update it.
+    `current`: the service to be updated, whose stored login is used if the task has none.
+    Only for users who may update it. Raises FailedPrecondition if it would stay on its old digest.
     """
     container = task.container_spec
     if not container.image or "@" in container.image or not await _is_for_containers(node):
         return []
-    auth = container.pull_auth
-    if not auth and current is not None:
-        before = current.spec.task_template.container_spec.image
-        auth = node.control().pull_auth(current.id) if have_same_registry(before, container.image) else b""
-    pinned = await asyncio.to_thread(pin, container.image, auth)
+    pinned = None
+    if current is not None and not container.pull_auth:
+        request = pb.ResolveImagesRequest(images={current.id: container.image})
+        if resolved := (await node.control().resolve_images(request)).images.get(current.id):
+            pinned = PinnedImage.from_message(resolved)
+    if pinned is None or pinned.is_denied:
+        pinned = await asyncio.to_thread(pin, container.image, container.pull_auth)
+    if error := outdated_error(pinned, current):
+        raise FailedPrecondition(error)
     pinned.put_into(task)
     return warnings_of([pinned])
 

@@ -163,6 +163,7 @@ class ControlInterface:
     update_service = _write(pb.UpdateServiceRequest, pb.UpdateServiceResponse)
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
     preview_services = _read(pb.PreviewServicesRequest, pb.PreviewServicesResponse)
+    resolve_images = _read(pb.ResolveImagesRequest, pb.ResolveImagesResponse)
     list_revisions = _read(pb.ListRevisionsRequest, pb.ListRevisionsResponse)
 
     create_webhook = _write(pb.CreateWebhookRequest, pb.CreateWebhookResponse)
@@ -227,13 +228,10 @@ class ControlInterface:
     exec = _converse(pb.ExecRequest, pb.ExecOutput)
     run_task = _converse(pb.RunTaskRequest, pb.ExecOutput)
     record_exec = _write(pb.RecordExecRequest, pb.RecordExecResponse)
+    record_backup = _write(pb.RecordBackupRequest, pb.RecordBackupResponse)
     # `ForwardingControl` has a method of its own for this one.
     read_index = _read(pb.ReadIndexRequest, pb.ReadIndexResponse)
     """The raft index that a read must have seen; only the leader knows it."""
-
-    def pull_auth(self, service_id: str) -> bytes:
-        """The registry credentials stored for a service. Only for this process: no rpc returns them."""
-        return b""
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """The method for an operation that this control does not define itself."""

@@ -29,6 +29,9 @@ from swarmlet.dashboard.rows import ROWS
 from swarmlet.dashboard.websocket import logs_request
 
 _HIDDEN: Final = "(shown to operators)"
+_DRIVERS: Final = ("DriverConfig", "LogDriver")
+"""Of a volume, and of logs."""
+_HIDDEN_PATHS: Final = (".Env[", *(f".{driver}.Options[" for driver in _DRIVERS))
 _SMALL_BYTES_MAX: Final = 16 * 1024
 """Larger objects may take too long to convert on the event loop."""
 
@@ -70,7 +73,7 @@ async def inspect(request: web.Request) -> web.Response:
 
 
 def _hide(value: Any) -> None:
-    """The values of variables, and what is in configs."""
+    """The values of variables and of drivers' options, which may be passwords, and what is in configs."""
     if isinstance(value, list):
         for item in value:
             _hide(item)
@@ -78,6 +81,8 @@ def _hide(value: Any) -> None:
         for key, item in value.items():
             if key == "Env" and isinstance(item, list):
                 value[key] = [f"{text.partition('=')[0]}={_HIDDEN}" for text in item]
+            elif key in _DRIVERS and isinstance(item, dict) and "Options" in item:
+                item["Options"] = dict.fromkeys(item["Options"], _HIDDEN)
             elif key == "Data":
                 value[key] = ""
             else:
@@ -118,7 +123,7 @@ def _difference_lines(changes: Iterable[Difference], *, shows_variables: bool) -
     lines = []
     for change in changes:
         name = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
-        is_hidden = ".Env[" in change.path and not shows_variables
+        is_hidden = not shows_variables and any(part in change.path for part in _HIDDEN_PATHS)
         if change.is_hidden:
             lines.append(("+", f"{name}: changed"))
         for sign, value in (("-", change.old), ("+", change.new)):

@@ -23,10 +23,11 @@ from swarmlet.engineapi import (
     tasks,
     volumes,
 )
-from swarmlet.engineapi.clients import client, identify
+from swarmlet.engineapi.clients import client
 from swarmlet.engineapi.engine import ENGINES, close_engines
 from swarmlet.engineapi.node import NODE, Node, node_of
 from swarmlet.engineapi.params import BODY_BYTES_MAX
+from swarmlet.engineapi.peers import identify
 from swarmlet.engineapi.proxy import send_to_engine
 from swarmlet.engineapi.responses import ClosedResponse, refusal
 from swarmlet.engineapi.services import UNCHANGED
@@ -93,7 +94,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
             # An engine goes on, or stops, as it does with a client of its own.
             return await handler(request)
         if request.match_info.handler in containers.STREAMS:
-            client.set(await identify(request.transport))
+            client.set(await identify(request))
             return await handler(request)
         return await _to_the_end(handler, request)
     except EngineRefused as error:
@@ -116,7 +117,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
 async def _to_the_end(handler: Handler, request: web.Request) -> web.StreamResponse:
     """A change is made also when the client does not wait for the answer, as Docker makes it."""
 
-    author = identify(request.transport)
+    author = identify(request)
 
     async def response() -> web.StreamResponse:
         client.set(await author)

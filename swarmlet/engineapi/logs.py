@@ -104,7 +104,7 @@ def _line(line: pb.LogLine, *, has_time: bool, has_details: bool) -> bytes:
         }
         pairs = sorted(f"{quote_plus(key)}={quote_plus(value)}" for key, value in details.items())
         head += ",".join(pairs) + " "
-    return head.encode() + line.data + b"\n"
+    return head.encode() + line.data + (b"\r\n" if line.has_carriage_return else b"\n")
 
 
 def _joined(lines: Iterable[tuple[int, bytes]], *, is_framed: bool) -> bytes:

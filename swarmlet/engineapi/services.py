@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 from aiohttp import web
@@ -114,8 +115,7 @@ def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:
         shown["UpdateStatus"]["State"] = "paused"
     elif status.output:
         shown["UpdateStatus"]["Message"] = f"{status.message}\n{status.output}"
-    if not (service.endpoint.ports or service.endpoint.virtual_ips):
-        shown["Endpoint"] = {"Spec": {}}
+    shown["Endpoint"] = _shown_endpoint(service)
     # Not after any later change, such as another client's update or a rollback.
     if request.app[UNCHANGED].get(service.id) == service.version.index:
         shown["PreviousSpec"] = shown["Spec"]
@@ -125,6 +125,21 @@ def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:
     elif service.HasField("previous_spec"):
         shown["PreviousSpec"] = _shown_spec(service.previous_spec)
     return shown
+
+
+def _shown_endpoint(service: pb.Service) -> dict[str, Any]:
+    """Docker has none without ports and networks, and an entry without an address for networks like host."""
+    endpoint = deepcopy(service.endpoint)
+    networks = [each.target for each in service.spec.task_template.networks]
+    if not (endpoint.ports or endpoint.virtual_ips or networks):
+        return {"Spec": {}}
+    endpoint.spec.SetInParent()
+    if endpoint.spec.mode == pb.ENDPOINT_MODE_VIP:
+        with_address = {each.network_id for each in endpoint.virtual_ips}
+        endpoint.virtual_ips.extend(
+            pb.VirtualIP(network_id=each) for each in networks if each not in with_address
+        )
+    return to_docker(endpoint)
 
 
 def _shown_spec(spec: pb.ServiceSpec) -> dict[str, Any]:

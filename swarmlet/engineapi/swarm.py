@@ -71,12 +71,15 @@ async def init(request: web.Request) -> web.Response:
     plan = from_docker(
         pb.Cluster, {key: given.get(key) for key in ("DefaultAddrPool", "SubnetSize", "DataPathPort")}
     )
+    node = node_of(request)
+    # As in Docker, there is nothing to force on a node that is in no swarm.
+    is_in_swarm = node.info().local_node_state != pb.LOCAL_NODE_STATE_INACTIVE
     requested = pb.SwarmInitRequest(
         advertise_addr=_text(given, "AdvertiseAddr"),
         data_path_addr=_data_path_address(given),
         listen_addr=_listen_address(given),
         availability=_availability(given) if given.get("Availability") else None,
-        force_new_cluster=given.get("ForceNewCluster") is True,
+        force_new_cluster=is_in_swarm and given.get("ForceNewCluster") is True,
         # Clients send false also if their user has said nothing, which must not unlock a swarm.
         auto_lock=spec.encryption_config.auto_lock_managers or given.get("AutoLockManagers") is True or None,
         cert_expiry_ns=spec.ca_config.node_cert_expiry_ns,
@@ -89,7 +92,6 @@ async def init(request: web.Request) -> web.Response:
     )
     if spec.orchestration.HasField("task_history_retention_limit"):
         requested.task_history_limit = spec.orchestration.task_history_retention_limit
-    node = node_of(request)
     if requested.force_new_cluster:
         # Only managers load it.
         from swarmlet.control.resources.clusters import validate_cluster_changes, validate_cluster_spec

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final
 
 import structlog
@@ -29,8 +30,17 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.webhooks import editing_tag
 from swarmlet.registry.reference import ImageReference, followed_tag
 from swarmlet.registry.tags import TagCheck
-from swarmlet.store.authors import acting_as, controller
-from swarmlet.store.following import digest_of, interval_of, is_busy, next_check, next_turn
+from swarmlet.store.authors import acting_as
+from swarmlet.store.following import (
+    FOLLOWER,
+    digest_of,
+    interval_of,
+    is_busy,
+    next_check,
+    next_turn,
+    renew_login,
+    wants,
+)
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import Change, WatchOverflow
@@ -167,12 +177,19 @@ class ImageFollower:
         before = view.followed_tags.by_name(name) or pb.FollowedTag()
         began = self._now()
         # A digest that a service is waiting for needs its platforms, so the manifest is read.
-        is_wanted = any(_wants(service, before.digest) and not is_busy(service) for service in services)
+        is_wanted = any(wants(service, before.digest) and not is_busy(service) for service in services)
         known = before.digest if before.digest and not is_wanted else ""
         if not before.digest and len(digests := {digest_of(service.spec) for service in services}) == 1:
             known = digests.pop()
         logins = [service.spec.task_template.container_spec.pull_auth for service in services]
         found = await self._check_tag(name, logins, known)
+        if not found.error:
+            with acting_as(FOLLOWER):
+                await self._store.batch(
+                    partial(_note_check, service, found)
+                    for service in services
+                    if found.denied_logins or service.replaced_digests
+                )
         deferred, refusals = [], {}
         for service in () if found.error else services:
             try:
@@ -203,7 +220,7 @@ class ImageFollower:
         service = self._store.view.services.get(checked.id)
         if service is None or followed_tag(service.spec) != followed_tag(checked.spec):
             return True
-        if not _wants(service, found.digest):
+        if not wants(service, found.digest):
             return True
         # A user who changed the image during the check may have a newer one than was found.
         if found.image is None or is_busy(service) or digest_of(service.spec) != digest_of(checked.spec):
@@ -214,7 +231,7 @@ class ImageFollower:
             spec.task_template.container_spec.pull_auth = found.login
         request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
         try:
-            with acting_as(controller("follow-image")):
+            with acting_as(FOLLOWER):
                 await self._control.update_service(request)
         except (Conflict, NotFound):
             return False
@@ -222,8 +239,22 @@ class ImageFollower:
         return True
 
 
-def _wants(service: pb.Service, digest: str) -> bool:
-    return digest != digest_of(service.spec) and digest not in service.rolled_back_digests
+def _note_check(checked: pb.Service, found: TagCheck, transaction: Transaction) -> None:
+    """Replaces a login that was denied with the one that worked, and ends a hold of a tag that has moved."""
+    service = transaction.get(pb.Service, checked.id)
+    if service is None or _image_of(service) != _image_of(checked):
+        return
+    changed = deepcopy(service)
+    if service.spec.task_template.container_spec.pull_auth in found.denied_logins:
+        renew_login(changed, found.login)
+    if found.digest not in service.replaced_digests:
+        changed.ClearField("replaced_digests")
+    if changed != service:
+        transaction.update(changed)
+
+
+def _image_of(service: pb.Service) -> str:
+    return service.spec.task_template.container_spec.image
 
 
 def _record(tag: pb.FollowedTag, found: TagCheck, interval: timedelta, now: datetime) -> None:

@@ -416,12 +416,12 @@ class Daemon:
             raise FailedPrecondition(WORKER)
         return self.swarm, self.swarm.manager
 
-    def backup(self) -> AsyncGenerator[pb.BackupResponse, None]:
+    def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]:
         """The cluster's state; on managers only."""
         swarm, manager = self._managing()
         from swarmlet.node.backup.recovery import backup
 
-        return backup(manager, cluster_id=swarm.identity.cluster_id, now=self._now)
+        return backup(manager, cluster_id=swarm.identity.cluster_id, author=author, now=self._now)
 
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse:
         """Creates a swarm from a backup, with this node as its only manager."""

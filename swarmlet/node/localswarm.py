@@ -49,7 +49,7 @@ class LocalNode(Protocol):
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse: ...
     async def unlock(self, request: pb.SwarmUnlockRequest) -> pb.SwarmUnlockResponse: ...
     async def open_dashboard(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse: ...
-    def backup(self) -> AsyncGenerator[pb.BackupResponse, None]: ...
+    def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]: ...
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse: ...
 
 
@@ -57,8 +57,9 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
     async def info(_request: pb.SwarmInfoRequest, _context: _Context) -> pb.SwarmInfoResponse:
         return node.info()
 
-    async def backup(_request: pb.BackupRequest, context: _Context) -> AsyncIterator[pb.BackupResponse]:
-        async with reporting_errors(context), aclosing(node.backup()) as responses:
+    async def backup(_request: pb.BackupRequest, context: Any) -> AsyncIterator[pb.BackupResponse]:
+        author = await _socket_user(context)
+        async with reporting_errors(context), aclosing(node.backup(author)) as responses:
             async for response in responses:
                 yield response
 

@@ -9,12 +9,13 @@ import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from queue import SimpleQueue
-from typing import Final
+from typing import Final, Self
 
 from swarmlet.api import pb
 from swarmlet.registry.reference import ImageReference, with_tag
 
 QUESTIONS_AT_ONCE_MAX: Final = 16
+LOGIN_ADVICE: Final = 'run "docker login", and deploy with --with-registry-auth'
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,30 @@ class PinnedImage:
     """With a digest, unless `reason` says why there is none to be had."""
     platforms: tuple[pb.Platform, ...] = ()
     reason: str = ""
+    is_denied: bool = False
+    is_unreachable: bool = False
+
+    @classmethod
+    def from_message(cls, message: pb.ResolvedImage) -> Self:
+        platforms = tuple(message.platforms)
+        return cls(message.name, platforms, message.reason, message.is_denied, message.is_unreachable)
+
+    def to_message(self) -> pb.ResolvedImage:
+        return pb.ResolvedImage(**vars(self))
+
+    @property
+    def is_turned_down(self) -> bool:
+        """Whether a login may help. Some registries say "not found" in place of "denied"."""
+        return bool(self.reason) and not self.is_unreachable
+
+    @property
+    def explanation(self) -> str:
+        """The reason, with what to do about a denial."""
+        return f"{self.reason}; if the image is private, {LOGIN_ADVICE}" if self.is_denied else self.reason
+
+    def after_retry(self, retried: PinnedImage) -> PinnedImage:
+        """The result of this lookup and one with another login: the one that says more about the image."""
+        return self if retried.is_denied or retried.is_unreachable else retried
 
     def put_into(self, task: pb.TaskSpec) -> None:
         """Platforms of the image before would keep the task from nodes that run this one."""
@@ -38,37 +63,49 @@ def pin(image: str, auth: bytes) -> PinnedImage:
 
 
 def pin_all(images: Mapping[str, bytes]) -> dict[str, PinnedImage]:
+    """As `pin_each`, with one login for each image."""
+    return {image: pinned for (image, _), pinned in pin_each(images.items()).items()}
+
+
+def pin_each(lookups: Iterable[tuple[str, bytes]]) -> dict[tuple[str, bytes], PinnedImage]:
     """Each image, with the credentials for it, asked for side by side.
 
     A registry that does not answer is waited for once, not for each of its images.
     """
+    images = list(dict.fromkeys(lookups))
     # Each thread takes the next one: the interpreter's lock lets only one at a time.
-    questions = iter(list(images.items()))
-    responses: SimpleQueue[tuple[str, PinnedImage | Exception]] = SimpleQueue()
+    questions = iter(images)
+    responses: SimpleQueue[tuple[tuple[str, bytes], PinnedImage | Exception]] = SimpleQueue()
     away: dict[str, str] = {}
 
     def send_request() -> None:
-        for image, auth in questions:
+        for lookup in questions:
             try:
-                responses.put((image, _pin(image, auth, away)))
+                responses.put((lookup, _pin(*lookup, away)))
             except Exception as error:
-                responses.put((image, error))
+                responses.put((lookup, error))
 
     for _ in range(min(len(images), QUESTIONS_AT_ONCE_MAX)):
         # Not an executor's: those keep a program that was interrupted until a registry has answered.
         threading.Thread(target=send_request, name="registry", daemon=True).start()
     pinned = {}
     for _ in images:
-        image, response = responses.get()
+        lookup, response = responses.get()
         if isinstance(response, Exception):
             raise response
-        pinned[image] = response
+        pinned[lookup] = response
     return pinned
 
 
 def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
     # Its HTTP library takes longer to import than all else.
-    from swarmlet.registry.distribution import Credentials, RegistryError, RegistryUnreachable, look_up
+    from swarmlet.registry.distribution import (
+        Credentials,
+        RegistryDenied,
+        RegistryError,
+        RegistryUnreachable,
+        look_up,
+    )
 
     name = with_tag(image)
     try:
@@ -76,13 +113,14 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
     except ValueError:
         return PinnedImage(image)
     if reference.host in away:
-        return PinnedImage(name, reason=away[reference.host])
+        return PinnedImage(name, reason=away[reference.host], is_unreachable=True)
     try:
         found = look_up(reference, Credentials.from_header(auth))
+    except RegistryUnreachable as error:
+        away[reference.host] = str(error)
+        return PinnedImage(name, reason=str(error), is_unreachable=True)
     except RegistryError as error:
-        if isinstance(error, RegistryUnreachable):
-            away[reference.host] = str(error)
-        return PinnedImage(name, reason=str(error))
+        return PinnedImage(name, reason=str(error), is_denied=isinstance(error, RegistryDenied))
     return PinnedImage(name if reference.digest else f"{name}@{found.digest}", placeable(found.platforms))
 
 
@@ -95,12 +133,24 @@ def placeable(platforms: Iterable[tuple[str, str]]) -> tuple[pb.Platform, ...]:
     )
 
 
+def outdated_error(found: PinnedImage, current: pb.Service | None) -> str:
+    """The error for a service that has a digest of the tag whose lookup was denied; otherwise empty.
+
+    Unlike an outage, a denial lasts: the service would never get what was pushed since.
+    """
+    if current is None or not found.is_denied:
+        return ""
+    if not current.spec.task_template.container_spec.image.startswith(f"{found.name}@"):
+        return ""
+    return f"service {current.spec.name} would stay on its old image: {found.reason}; {LOGIN_ADVICE}"
+
+
 def warnings_of(images: Iterable[PinnedImage]) -> list[str]:
     """Docker's words for those that are not pinned, said once for all that have the same reason."""
     names: dict[str, list[str]] = {}
     for image in images:
-        if image.reason and image.name not in names.setdefault(image.reason, []):
-            names[image.reason].append(image.name)
+        if image.reason and image.name not in names.setdefault(image.explanation, []):
+            names[image.explanation].append(image.name)
     return [_warning(each, reason) for reason, each in names.items()]
 
 

@@ -26,6 +26,8 @@ class TagCheck:
     """None if the digest is the known one, or the check failed."""
     login: bytes = field(default=b"", repr=False)
     """The credentials that the registry needed: nodes need them too."""
+    denied_logins: tuple[bytes, ...] = field(default=(), repr=False, kw_only=True)
+    """Those that were tried before `login`."""
     error: str = ""
     is_rate_limited: bool = False
     retry_seconds: float = 0.0
@@ -63,7 +65,7 @@ def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
         look_up,
     )
 
-    denial = ""
+    denial, denied = "", []
     try:
         for login in _candidates(name, logins):
             try:
@@ -72,9 +74,11 @@ def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
                 )
             except RegistryDenied as error:
                 denial = str(error)
+                denied.append(login)
                 continue
             image = PinnedImage(f"{name}@{found.digest}", placeable(found.platforms))
-            return TagCheck(found.digest, None if found.digest == known_digest else image, login)
+            new = None if found.digest == known_digest else image
+            return TagCheck(found.digest, new, login, denied_logins=tuple(denied))
     except RateLimited as error:
         return TagCheck(error=str(error), is_rate_limited=True, retry_seconds=error.retry_seconds)
     except (RegistryError, SwarmletError) as error:

@@ -77,6 +77,8 @@ class LogRecord:
     """One line without its newline."""
     details: Mapping[str, str] = field(default_factory=dict)
     """Attributes that the logging driver was told to add, if requested."""
+    has_carriage_return: bool = False
+    """Whether one came after `data`, as on a terminal."""
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,11 @@ TOKEN: Final = "token"
 """An access token of the dashboard."""
 LINK: Final = "link"
 """A login link of the dashboard, named after the user who asked for it."""
-CLIENTS: Final = frozenset({USER, CERTIFICATE, TOKEN, LINK})
+TASK: Final = "task"
+"""A task that has mounted Docker's socket."""
+CONTAINER: Final = "container"
+"""Another container that has."""
+CLIENTS: Final = frozenset({USER, CERTIFICATE, TOKEN, LINK, TASK, CONTAINER})
 HOOK: Final = "hook"
 """A caller of a service's webhook, named by the hook's id."""
 NODE: Final = "node"

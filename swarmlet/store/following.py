@@ -12,9 +12,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.registry.reference import followed_tag
+from swarmlet.registry.reference import followed_tag, have_same_registry
+from swarmlet.store.authors import controller, current_author
 from swarmlet.store.tables import Tables
 
+FOLLOWER: Final = controller("follow-image")
 ROLLED_BACK_MAX: Final = 20
 RETRY_DELAY: Final = timedelta(minutes=1)
 """After a failed check of a tag with a longer interval; doubled with each failure."""
@@ -74,6 +76,32 @@ def note_rollback(service: pb.Service, undone: pb.ServiceSpec) -> None:
         service.rolled_back_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
 
 
+def note_replacement(service: pb.Service, replaced: pb.ServiceSpec) -> None:
+    """Remembers the image of the `replaced` spec if a user has chosen another one for a following service.
+
+    Only the next check can tell whether the user's image is older than the tag's, or newer.
+    """
+    digest, chosen = digest_of(replaced), digest_of(service.spec)
+    if not (replaced.follow_image_ns and service.spec.follow_image_ns) or current_author() == FOLLOWER:
+        service.ClearField("replaced_digests")
+    elif digest and chosen and digest != chosen:
+        earlier = [each for each in service.replaced_digests if each not in (digest, chosen)]
+        service.replaced_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
+
+
+def wants(service: pb.Service, digest: str) -> bool:
+    """Whether the service is to get the digest that its tag has."""
+    return digest not in (digest_of(service.spec), *service.rolled_back_digests, *service.replaced_digests)
+
+
+def renew_login(service: pb.Service, login: bytes) -> None:
+    """Gives the login to all that new tasks are made from. It is no update: no task is replaced."""
+    image = service.spec.task_template.container_spec.image
+    for task in (service.spec.task_template, service.previous_spec.task_template, service.gate.stable.spec):
+        if have_same_registry(task.container_spec.image, image):
+            task.container_spec.pull_auth = login
+
+
 def add_follow_status(view: Tables, shown: pb.Service) -> None:
     if shown.spec.follow_image_ns:
         shown.follow_status.CopyFrom(follow_status(view, shown))
@@ -101,6 +129,11 @@ def _explain(tag: pb.FollowedTag, service: pb.Service) -> str:
         return (
             "this digest was rolled back, and is not tried again: push another image, or deploy it with "
             f'"swarmlet service update --image {tag.spec.name} {service.spec.name}"'
+        )
+    if tag.digest in service.replaced_digests:
+        return (
+            "a user has replaced this digest with another, which stays until the next push; or deploy it "
+            f'with "swarmlet service update --image {tag.spec.name} {service.spec.name}"'
         )
     if service.id in tag.refusals:
         return f"cannot roll this digest out: {tag.refusals[service.id]}"

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
+TASK_SOCKET_NAME = "tasks"
+"""Of the socket that tasks get in place of the engine's."""
 FAILURE_SUFFIX = ".failure"
 RESTARTING_SUFFIX = ".restarting"
 """Of a file beside the socket whose time says since when a daemon is expected there."""

@@ -13,6 +13,17 @@ _CREDENTIALS = struct.Struct("iII")
 
 def peer_uid(transport: asyncio.BaseTransport | None) -> int | None:
     """None if the connection has ended, or is not of a Unix socket."""
+    credentials = _credentials(transport)
+    return None if credentials is None else credentials[1]
+
+
+def peer_pid(transport: asyncio.BaseTransport | None) -> int | None:
+    """As `peer_uid`; 0 for a process outside of this pid namespace."""
+    credentials = _credentials(transport)
+    return None if credentials is None else credentials[0]
+
+
+def _credentials(transport: asyncio.BaseTransport | None) -> tuple[int, ...] | None:
     connection = None if transport is None else transport.get_extra_info("socket")
     if connection is None or connection.family != socket.AF_UNIX:
         return None
@@ -20,7 +31,7 @@ def peer_uid(transport: asyncio.BaseTransport | None) -> int | None:
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     except OSError:
         return None
-    return int(_CREDENTIALS.unpack(credentials)[1])
+    return _CREDENTIALS.unpack(credentials)
 
 
 async def user_name(uid: int | None) -> str:

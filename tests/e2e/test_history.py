@@ -88,4 +88,6 @@ def test_who_changed_what_outlives_the_leader_restarts_and_the_loss_of_all_manag
         shutil.rmtree(lab.directory / "manager1" / "state")
         lab.lab("start", "manager1")
         lab.swarmlet("system", "restore", backup, node="manager1")
-        assert (revisions(lab, "manager1"), audit_log(lab, "manager1", "user")) == (history, log)
+        *earlier, last = audit_log(lab, "manager1", "user")
+        assert (revisions(lab, "manager1"), earlier) == (history, log)
+        assert (last["Type"], last["Action"]) == ("cluster", "backup")

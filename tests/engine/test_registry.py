@@ -35,10 +35,15 @@ class Registry:
     address: str
     engine: docker.APIClient
     process: subprocess.Popen[str]
+    users: Path
 
     @property
     def image(self) -> str:
         return f"{self.address}/team/web:1"
+
+    def admit(self, user: str) -> None:
+        """Gives `user` a login, in place of the last one that was admitted."""
+        self.users.write_text(f"{USER}:{_HASHED}\n{user}:{_HASHED}\n")
 
     def push(self, label: str = "", *, change: str = "", base: str = IMAGE) -> None:
         """Another image under the same name, of which the engine keeps nothing."""
@@ -97,7 +102,7 @@ def running_registry(
             address = next(match[1] for match in listening if match)
             # It would stop once the pipe is full.
             threading.Thread(target=process.stderr.read, daemon=True).start()
-            yield Registry(address, engine, process)
+            yield Registry(address, engine, process, tmp_path / "htpasswd")
         finally:
             process.kill()
             process.wait()
@@ -149,21 +154,21 @@ async def test_nodes_pull_the_image_that_the_user_saw(
     registry.engine.remove_image(first)
 
 
-async def test_without_credentials_the_tag_stays_and_nodes_are_denied(
+async def test_without_the_flag_nodes_are_denied_and_every_message_names_it(
     registry: Registry, command_line: FakeDaemon, runtime: DockerRuntime
 ) -> None:
     registry.push("first")
 
     result = command_line.run("service", "create", "-d", "--name", "web", registry.image)
 
-    assert (
-        f"image {registry.image} could not be accessed on a registry to record\nits digest." in result.output
-    )
-    assert f"{registry.address} denies access to {registry.image})" in result.output
+    assert "needs your login, which the nodes do not have: add --with-registry-auth" in result.output
     spec = command_line.services[SERVICE_ID].spec.task_template
-    assert spec.container_spec.image == registry.image
+    assert spec.container_spec.image.startswith(f"{registry.image}@sha256:")
+    assert not spec.container_spec.pull_auth
     task = pb.Task(id="t1", service_id="s1", service_name="web", slot=1, spec=spec)
-    with pytest.raises(TaskRejected, match=r"No such image: .*no basic auth credentials"):
+    with pytest.raises(
+        TaskRejected, match=r"No such image: .*no basic auth.*has no login.*--with-registry-auth"
+    ):
         await runtime.controller(task, RESOURCES, no_progress).prepare()
 
 

@@ -85,6 +85,22 @@ def test_the_hosts_are_of_that_debian(story: Story) -> None:
         assert "io.containerd.snapshotter" in story.on("worker1", "docker", "info")
 
 
+def test_the_disk_that_has_the_images_is_watched(story: Story) -> None:
+    if story.release != "sid":
+        pytest.skip("its engine keeps images in its own directory")
+    layers = story.commands.directory / "worker2" / "containerd" / "io.containerd.snapshotter.v1.overlayfs"
+
+    def disk():
+        return json.loads(story.commands.swarmlet("node", "inspect", "worker2"))[0]["Description"]["Disk"]
+
+    story.on("worker2", "sh", "-ec", f"mount -t tmpfs -o size=1M full {layers}; fallocate -l 1M {layers}/all")
+    try:
+        story.commands.until(lambda: disk().get("NearlyFull"), "a full disk of images")
+    finally:
+        story.on("worker2", "umount", str(layers))
+    story.commands.until(lambda: not disk().get("NearlyFull"), "room again")
+
+
 def test_what_a_host_changes_is_its_own(story: Story) -> None:
     story.on("worker1", "touch", "/etc/changed")
 

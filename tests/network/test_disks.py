@@ -164,12 +164,18 @@ def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(hos
         "max-file": "3",
     }
     for number in range(1, UPDATES + 1):
+        if number == UPDATES:
+            # A release that fails before it replaces anything is not what a rollback needs.
+            broken = ("--image", host.push(2000), "--args", "false", "--update-order", "start-first")
+            flags = ("--no-resolve-image", "--update-failure-action", "rollback", "--update-monitor", "5s")
+            lab.swarmlet("service", "update", *flags, *broken, "app", fails=True, timeout=120)
         update("--image", host.push(number))
         assert host.of_task("{{.Config.Labels.number}}") == str(number)
-        assert not [task for task in lab.tasks("app", running=False) if task["Error"]]
+        errors = [task for task in lab.tasks("app", running=False) if task["Error"]]
+        assert not [task for task in errors if ":2000" not in task["Image"]]
     lab.until(lambda: host.used_percent() <= 85, "room on the disk")
     kept = host.images() - {1001}
-    assert kept == set(range(min(kept), UPDATES + 1))
+    assert kept - {2000} == set(range(min(kept), UPDATES + 1))
     assert 0 < min(kept) < UPDATES - 1
 
     # Turned off, the disk fills up, and all are told.

@@ -47,6 +47,20 @@ try:
 except OSError as error:
     print(error.strerror)
 """
+# As one of the container's processes: in its control groups.
+CREATE_CONFIG = """
+import json, os, socket, sys
+for line in open(f"/proc/{sys.argv[1]}/cgroup"):
+    _, controllers, group = line.strip().split(":", 2)
+    if os.path.exists(members := f"/sys/fs/cgroup/{controllers}{group}/cgroup.procs"):
+        os.write(os.open(members, os.O_WRONLY), b"0")
+body = json.dumps({"Name": sys.argv[2], "Data": "eA=="})
+os.chroot(f"/proc/{sys.argv[1]}/root")
+client = socket.socket(socket.AF_UNIX)
+client.connect("/var/run/docker.sock")
+client.sendall(f"POST /configs/create HTTP/1.0\\r\\nContent-Length: {len(body)}\\r\\n\\r\\n{body}".encode())
+print(client.recv(99).split()[1].decode())
+"""
 
 
 class Host:
@@ -129,6 +143,19 @@ def test_users_in_the_container_need_the_group_of_the_engines_socket(host: Host)
     assert host.send_request("agent", user=100, group=group) == "200"
     assert host.send_request("agent", user=100, group=101) == "Permission denied"
     assert host.node.docker_socket.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("name", "author"), [("agent", "task:agent.1."), ("plain", "container:plain")])
+def test_a_change_through_a_mounted_socket_is_recorded_as_the_containers(host, name, author):
+    pid = host.engine.inspect_container(host.container(name))["State"]["Pid"]
+
+    assert host.on("python3", "-c", CREATE_CONFIG, str(pid), f"by-{name}") == "201"
+
+    events = host.commands.rows(
+        "system", "events", "--since", "1h", "--until", "0s", "--filter", "type=config"
+    )
+    authors = {each["Actor"]["Attributes"]["name"]: each["Actor"]["Attributes"]["author"] for each in events}
+    assert authors[f"by-{name}"].startswith(author)
 
 
 def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:

@@ -7,6 +7,7 @@ and again until it is empty or the time is over.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import node_matches
@@ -228,13 +229,26 @@ def _is_same_state(output: pb.TaskState.ValueType, stored: pb.TaskState.ValueTyp
 def watchers_know_what_is_stored(world: ClusterWorld, watching: list[Watching]) -> Iterator[str]:
     view = world.invariants.truth.view
     truth = {
-        (kind_of(value), value.id): value.SerializeToString(deterministic=True)
+        (kind_of(value), value.id): _without_logins(value).SerializeToString(deterministic=True)
         for value in [*view.services, *view.tasks]
     }
     for number, watcher in enumerate(watching):
         if watcher.objects != truth:
             differ = {k for k in watcher.objects.keys() | truth if watcher.objects.get(k) != truth.get(k)}
             yield f"watcher {number} was told something else of {sorted(differ)[:3]}"
+
+
+def _without_logins(stored):
+    shown = deepcopy(stored)
+    is_task = isinstance(shown, pb.Task)
+    for task in (
+        [shown.spec]
+        if is_task
+        else [shown.spec.task_template, shown.previous_spec.task_template, shown.gate.stable.spec]
+    ):
+        if task.container_spec.pull_auth:
+            task.container_spec.ClearField("pull_auth")
+    return shown
 
 
 def broken_promises(world: ClusterWorld, promises: Promises) -> Iterator[str]:

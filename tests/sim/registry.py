@@ -23,6 +23,8 @@ class Registry:
         self.failure: TagCheck | None = None
         """The response to every request, if set."""
         self.delay_seconds = 0.05
+        self.login = b""
+        """If set, the only one that works; the managers' hosts have it."""
 
     async def check_tag(self, name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
         self.requests.append((asyncio.get_running_loop().time(), name))
@@ -30,4 +32,6 @@ class Registry:
         await asyncio.sleep(self.delay_seconds)
         if self.failure is not None or not found:
             return self.failure or TagCheck(error=f"the registry has no {name}")
-        return TagCheck(found, None if found == known_digest else PinnedImage(f"{name}@{found}"))
+        image = None if found == known_digest else PinnedImage(f"{name}@{found}")
+        denied = tuple(each for each in logins if self.login and each != self.login)
+        return TagCheck(found, image, self.login, denied_logins=denied)

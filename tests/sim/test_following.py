@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from copy import deepcopy
 
 from swarmlet.api import pb
 from swarmlet.registry.tags import TagCheck
@@ -104,6 +105,60 @@ async def test_a_users_rollback_stays_but_a_tag_may_return_to_an_earlier_image(
     await asyncio.sleep(40.0)
 
     assert digest_of(stage.service(service_id).spec) == digest(1)
+
+
+async def choose(stage, service_id, chosen):
+    spec = deepcopy(stage.service(service_id).spec)
+    spec.task_template.container_spec.image = f"{TAG}@{chosen}"
+    await request_update(stage, service_id, spec=spec)
+
+
+@story()
+async def test_an_older_digest_that_a_user_chose_stays_until_the_next_push(stage: Scenario) -> None:
+    service_id = await following(stage)
+
+    for older in (digest(7), digest(8)):
+        await choose(stage, service_id, older)
+        await replace_leader(stage)
+        await asyncio.sleep(40.0)
+        assert digest_of(stage.service(service_id).spec) == older
+
+    assert "a user has replaced this digest" in message(stage, service_id)
+    for pushed in (digest(2), digest(1)):
+        stage.world.registry.digests[TAG] = pushed
+        await until_running(stage, service_id, pushed)
+
+
+@story()
+async def test_a_tag_may_return_to_a_digest_that_a_user_replaced_with_a_newer_one(stage: Scenario) -> None:
+    service_id = await following(stage)
+    stage.world.registry.digests[TAG] = digest(2)
+    await choose(stage, service_id, digest(2))
+    await asyncio.sleep(40.0)
+
+    stage.world.registry.digests[TAG] = digest(1)
+
+    await until_running(stage, service_id, digest(1))
+
+
+@story()
+async def test_a_login_that_worked_is_stored_without_an_update(stage: Scenario) -> None:
+    service_id = await following(stage)
+    stage.world.registry.digests[TAG] = digest(2)
+    await until_running(stage, service_id, digest(2))
+    await stage.until_updated(service_id)
+    before, tasks = stage.service(service_id), {task.id for task in stage.running(service_id)}
+
+    stage.world.registry.login = b"fresh"
+    await asyncio.sleep(40.0)
+
+    after = stage.service(service_id)
+    assert {task.id for task in stage.running(service_id)} == tasks
+    assert (after.spec_version, after.update_status) == (before.spec_version, before.update_status)
+    assert after.spec.task_template.container_spec.pull_auth == b"fresh"
+    await request_update(stage, service_id, rollback="previous")
+    await until_running(stage, service_id, digest(1))
+    assert {task.spec.container_spec.pull_auth for task in stage.running(service_id)} == {b"fresh"}
 
 
 @story()

@@ -100,6 +100,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
                 _registered_method=True)
+        self.ResolveImages = channel.unary_unary(
+                '/swarmlet.v1.Control/ResolveImages',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesResponse.FromString,
+                _registered_method=True)
         self.ListRevisions = channel.unary_unary(
                 '/swarmlet.v1.Control/ListRevisions',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRevisionsRequest.SerializeToString,
@@ -305,6 +310,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
                 _registered_method=True)
+        self.RecordBackup = channel.unary_unary(
+                '/swarmlet.v1.Control/RecordBackup',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupResponse.FromString,
+                _registered_method=True)
         self.RecordExec = channel.unary_unary(
                 '/swarmlet.v1.Control/RecordExec',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordExecRequest.SerializeToString,
@@ -433,6 +443,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PreviewServices(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResolveImages(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -684,6 +700,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordBackup(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordExec(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -812,6 +834,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PreviewServices,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.SerializeToString,
+            ),
+            'ResolveImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveImages,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesResponse.SerializeToString,
             ),
             'ListRevisions': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRevisions,
@@ -1017,6 +1044,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RunTask,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupResponse.SerializeToString,
             ),
             'RecordExec': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordExec,
@@ -1420,6 +1452,33 @@ class Control:
             '/swarmlet.v1.Control/PreviewServices',
             swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ResolveImages',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2527,6 +2586,33 @@ class Control:
             '/swarmlet.v1.Control/RunTask',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/RecordBackup',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RecordBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

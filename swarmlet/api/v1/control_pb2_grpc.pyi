@@ -58,6 +58,7 @@ class ControlStub:
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     PreviewServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]
+    ResolveImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResolveImagesRequest, _control_pb2.ResolveImagesResponse]
     ListRevisions: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]
     CreateWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]
     ListWebhooks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]
@@ -99,6 +100,7 @@ class ControlStub:
     DiagnoseNetworks: _grpc.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]
     Exec: _grpc.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]
     RunTask: _grpc.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]
     RecordExec: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]
     ServiceStats: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]
     UsageHistory: _grpc.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]
@@ -127,6 +129,7 @@ class ControlAsyncStub(ControlStub):
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     PreviewServices: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]  # type: ignore[assignment]
+    ResolveImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ResolveImagesRequest, _control_pb2.ResolveImagesResponse]  # type: ignore[assignment]
     ListRevisions: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]  # type: ignore[assignment]
     CreateWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]  # type: ignore[assignment]
     ListWebhooks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListWebhooksRequest, _control_pb2.ListWebhooksResponse]  # type: ignore[assignment]
@@ -168,6 +171,7 @@ class ControlAsyncStub(ControlStub):
     DiagnoseNetworks: _aio.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]  # type: ignore[assignment]
     Exec: _aio.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
     RunTask: _aio.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]  # type: ignore[assignment]
     RecordExec: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]  # type: ignore[assignment]
     ServiceStats: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]  # type: ignore[assignment]
     UsageHistory: _aio.UnaryStreamMultiCallable[_control_pb2.UsageHistoryRequest, _control_pb2.UsageHistoryResponse]  # type: ignore[assignment]
@@ -271,6 +275,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.PreviewServicesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PreviewServicesResponse, _abc.Awaitable[_control_pb2.PreviewServicesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ResolveImages(
+        self,
+        request: _control_pb2.ResolveImagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ResolveImagesResponse, _abc.Awaitable[_control_pb2.ResolveImagesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListRevisions(
@@ -558,6 +569,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.RunTaskRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecOutput], _abc.AsyncIterator[_operations_pb2.ExecOutput]]: ...
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _control_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RecordBackupResponse, _abc.Awaitable[_control_pb2.RecordBackupResponse]]: ...
 
     @_abc_1.abstractmethod
     def RecordExec(

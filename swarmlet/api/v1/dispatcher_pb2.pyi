@@ -1190,12 +1190,15 @@ class LogLine(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
+    HAS_CARRIAGE_RETURN_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     node_id: _builtins.str
     service_id: _builtins.str
     stream: Global___LogStream.ValueType
     data: _builtins.bytes
     """Without the newline."""
+    has_carriage_return: _builtins.bool
+    """Whether a carriage return came after `data`, as on a terminal."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1210,10 +1213,11 @@ class LogLine(_message.Message):
         stream: Global___LogStream.ValueType = ...,
         data: _builtins.bytes = ...,
         details: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        has_carriage_return: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "details", b"details", "node_id", b"node_id", "service_id", b"service_id", "stream", b"stream", "task_id", b"task_id", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "details", b"details", "has_carriage_return", b"has_carriage_return", "node_id", b"node_id", "service_id", b"service_id", "stream", b"stream", "task_id", b"task_id", "timestamp", b"timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1901,6 +1901,7 @@ class Service(_message.Message):
     AUTOSCALE_STATUS_FIELD_NUMBER: _builtins.int
     FOLLOW_STATUS_FIELD_NUMBER: _builtins.int
     ROLLED_BACK_DIGESTS_FIELD_NUMBER: _builtins.int
+    REPLACED_DIGESTS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     GATE_FIELD_NUMBER: _builtins.int
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
@@ -1946,6 +1947,10 @@ class Service(_message.Message):
         """Of images that were rolled back, newest last: following does not try them again."""
 
     @_builtins.property
+    def replaced_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of images that users have replaced since the followed tag last moved: following does not bring them back."""
+
+    @_builtins.property
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Webhook]: ...
     @_builtins.property
     def gate(self) -> Global___RolloutGate: ...
@@ -1969,13 +1974,14 @@ class Service(_message.Message):
         autoscale_status: Global___AutoscaleStatus | None = ...,
         follow_status: Global___FollowStatus | None = ...,
         rolled_back_digests: _abc.Iterable[_builtins.str] | None = ...,
+        replaced_digests: _abc.Iterable[_builtins.str] | None = ...,
         webhooks: _abc.Iterable[Global___Webhook] | None = ...,
         gate: Global___RolloutGate | None = ...,
         backup_status: Global___BackupStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2261,6 +2267,7 @@ class Task(_message.Message):
     RESTARTS_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
+    ROLLBACK_IMAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -2285,6 +2292,10 @@ class Task(_message.Message):
     """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
     one_off: Global___OneOff.ValueType
     """Its slot then only says whose volumes it has. From feature level 3 on."""
+    rollback_image: _builtins.str
+    """The image of the service's previous spec, which the node's image cleanup keeps; empty if it has no other.
+    Absent in the tasks of older leaders.
+    """
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -2348,12 +2359,15 @@ class Task(_message.Message):
         restarts: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
         one_off: Global___OneOff.ValueType = ...,
+        rollback_image: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
+    _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__rollback_image) -> _WhichOneofReturnType__rollback_image | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
 

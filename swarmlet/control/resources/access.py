@@ -92,6 +92,10 @@ _NOBODYS: Final = frozenset(
         "list_access_tokens",
         "get_access_token",
         "remove_access_token",
+        # It uses services' registry logins.
+        "resolve_images",
+        # Only a daemon knows that it has made one.
+        "record_backup",
     }
 )
 

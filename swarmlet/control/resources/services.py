@@ -43,7 +43,7 @@ from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
-from swarmlet.store.following import add_follow_status, note_rollback
+from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -303,6 +303,7 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
             _note_new_data(changed.gate, current, spec)
         changed.spec.CopyFrom(spec)
         changed.spec_version.index = current.spec_version.index + 1
+        note_replacement(changed, current.spec)
     return changed
 
 

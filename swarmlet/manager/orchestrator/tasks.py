@@ -169,12 +169,23 @@ def new_task(
     task.spec.CopyFrom(like.spec)
     task.spec_version.CopyFrom(like.spec_version)
     task.endpoint.spec.CopyFrom(like.endpoint.spec)
+    _complete_image(task, service)
     if start_after is not None:
         task.start_after.FromDatetime(start_after)
     if is_allocated(tx.view, service):
         with suppress(AllocationError):
             make_ready(tx, service, task, now)
     return task
+
+
+def _complete_image(task: pb.Task, service: pb.Service) -> None:
+    """Gives the task the service's present login for its image, and names the image of a rollback."""
+    container = task.spec.container_spec
+    present, previous = (each.task_template.container_spec for each in (service.spec, service.previous_spec))
+    # The login of the task that this one is like may have expired.
+    if login := next((each.pull_auth for each in (present, previous) if each.image == container.image), b""):
+        container.pull_auth = login
+    task.rollback_image = "" if previous.image == container.image else previous.image
 
 
 def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:

@@ -129,21 +129,27 @@ def found_from_backup(
 
 
 async def backup(
-    manager: Manager, *, cluster_id: str, now: Callable[[], datetime]
+    manager: Manager, *, cluster_id: str, author: pb.Author, now: Callable[[], datetime]
 ) -> AsyncGenerator[pb.BackupResponse, None]:
     """Everything that was committed before the call, as of one raft index.
 
-    Without a leader: this manager's own state, with a warning.
+    It is recorded for `author` first. Without a leader: this manager's own state, unrecorded, with a warning.
     """
     warnings = []
+    control = manager.control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS, author=author))
     try:
-        await manager.control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS)).be_current()
+        await control.be_current()
     except SwarmletError as error:
         log.warning("no leader confirmed the state to back up; using this manager's own", error=str(error))
         warnings.append(
             "this backup holds the last state known to this manager; newer changes may be missing: "
             f"{error.message}"
         )
+    else:
+        try:
+            await control.record_backup(pb.RecordBackupRequest())
+        except SwarmletError as error:
+            warnings.append(f"this backup is not in the audit log: {error.message}")
     core = manager.raft.core
     # Of one moment: there is no await between the index and the copy.
     header = pb.BackupHeader(
@@ -162,7 +168,9 @@ async def backup(
     yield pb.BackupResponse(header=header, warnings=warnings)
     for start in range(0, len(state), CHUNK_BYTES):
         yield pb.BackupResponse(state=state[start : start + CHUNK_BYTES])
-    log.info("backup sent", raft_index=header.raft_index, bytes=len(state))
+    log.info(
+        "backup sent", raft_index=header.raft_index, bytes=len(state), author=f"{author.kind}:{author.name}"
+    )
 
 
 async def received(requests: AsyncIterator[pb.RestoreRequest]) -> tuple[pb.RestoreRequest, bytes]:

@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.transport.local_socket import bind_private
+from swarmlet.transport.local_socket import TASK_SOCKET_NAME, bind_private
 from swarmlet.util.files import make_directory
 
 NOWHERE = "none"
@@ -43,7 +43,7 @@ def docker_socket_of(path: Path, docker_socket: str) -> Path:
 
 def task_socket_beside(path: Path) -> Path:
     """Where a daemon with this socket serves the tasks that mount the engine's."""
-    return path.with_suffix(".d") / "tasks"
+    return path.with_suffix(".d") / TASK_SOCKET_NAME
 
 
 def docker_socket_beside(path: Path) -> Path:

@@ -1,8 +1,8 @@
 """Removes images when the engine's disk fills up, least recently used first.
 
 Only images that this node has pulled for a task are removed. An image stays while a container uses it, if
-somebody has tagged it, and if it is the latest or previous one of a service that has a task here. Containers
-of ended tasks give way only if the disk is still too full without all other images.
+somebody has tagged it, and if a service that has a task here needs it for a restart or a rollback.
+Containers of ended tasks give way only if the disk is still too full without all other images.
 """
 
 from __future__ import annotations
@@ -94,12 +94,18 @@ class ImageCleanup:
         finally:
             self._preparing -= Counter([(service_id, image)])
 
-    async def provide(self, service_id: str, image: str, pull: Callable[[], Awaitable[None]]) -> None:
+    async def provide(self, task: pb.Task, image: str, pull: Callable[[], Awaitable[None]]) -> None:
         """Calls `pull`, with room for the image if that can be made, and records what it has brought."""
         if self._path is None:
             await pull()
             return
         before = await self._image_id(image)
+        rollback_id = None
+        if task.HasField("rollback_image"):
+            rollback_id = task.rollback_image and await self._image_id(task.rollback_image)
+        if rollback_id:
+            # Before room is made for the new image.
+            self._records.used_by(task.service_id, before or rollback_id, rollback_id)
         if not before:
             await self.clean()
         try:
@@ -111,7 +117,11 @@ class ImageCleanup:
         image_id = await self._image_id(image)
         if not image_id:
             return
-        self._records.used_by(service_id, image_id)
+        if task.one_off:
+            # The image of a pre_start step may be another program's, or that of a release that never starts.
+            self._records.used(image_id)
+        else:
+            self._records.used_by(task.service_id, image_id, rollback_id)
         if image_id != before:
             tags = self._records.pulled.setdefault(image_id, [])
             if "@" not in image and with_tag(image) not in tags:
@@ -196,7 +206,7 @@ class ImageCleanup:
         self._records.keep_only({*current, *(self._records.pulled.keys() - known)}, service_ids)
 
     async def _is_above(self, percent: int) -> bool:
-        disk = await self._disk.measure()
+        disk = await self._disk.measure_images()
         return disk is not None and used_percent(disk) > percent
 
     async def _image_id(self, name: str) -> str:

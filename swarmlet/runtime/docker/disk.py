@@ -11,6 +11,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.disks import NEARLY_FULL_PERCENT, used_percent
 from swarmlet.runtime.docker.api.engine import Json
+from swarmlet.runtime.docker.image_store import image_directory
 
 REPORT_STEP_PERCENT = 2
 """Smaller changes are not reported: each report is a write on all managers."""
@@ -21,12 +22,31 @@ _log = structlog.get_logger(__name__)
 class EngineDisk:
     def __init__(self, info: Callable[[], Awaitable[Json]]) -> None:
         self._info = info
+        self._located: tuple[Json, str] | None = None
         self.reported: pb.Disk | None = None
         """For the node's description."""
 
     async def measure(self) -> pb.Disk | None:
-        """None if this host cannot see the engine's directory. Raises EngineUnavailable."""
-        directory = (await self._info()).get("DockerRootDir", "")
+        """The fuller of the disks of volumes and of images; None if this host can see neither.
+
+        Raises EngineUnavailable.
+        """
+        directories = {(await self._info()).get("DockerRootDir", ""), await self._image_directory()}
+        disks = [disk for each in sorted(directories) if (disk := await self._measure(each)) is not None]
+        return max(disks, key=used_percent, default=None)
+
+    async def measure_images(self) -> pb.Disk | None:
+        """As `measure`, of the disk on which removing images makes room."""
+        return await self._measure(await self._image_directory())
+
+    async def _image_directory(self) -> str:
+        info = await self._info()
+        # The description is a new object once the engine has restarted.
+        if self._located is None or self._located[0] is not info:
+            self._located = info, await asyncio.to_thread(image_directory, info)
+        return self._located[1]
+
+    async def _measure(self, directory: str) -> pb.Disk | None:
         try:
             found = await asyncio.to_thread(os.statvfs, directory)
         except OSError as error:

@@ -25,16 +25,23 @@ class ImageRecords:
     pulled: dict[str, list[str]] = field(default_factory=dict)
     """By image id, least recently used first: the tags that came with the pulls."""
     services: dict[str, list[str]] = field(default_factory=dict)
-    """By service id: the ids of its previous and its latest image on this node."""
+    """By service id: the ids of the image that a rollback needs, and of its latest one on this node."""
 
     def used(self, image_id: str) -> None:
         if image_id in self.pulled:
             self.pulled[image_id] = self.pulled.pop(image_id)
 
-    def used_by(self, service_id: str, image_id: str) -> None:
+    def used_by(self, service_id: str, image_id: str, rollback_id: str | None = None) -> None:
+        """`rollback_id`: empty if this node has no other image for a rollback; None if that is not known."""
         self.used(image_id)
-        others = [each for each in self.services.get(service_id, ()) if each != image_id]
-        self.services[service_id] = [*others[-1:], image_id]
+        earlier = self.services.get(service_id, [])
+        if rollback_id is None:
+            others = [each for each in earlier if each != image_id]
+            self.services[service_id] = [*others[-1:], image_id]
+        elif rollback_id not in ("", image_id):
+            self.services[service_id] = [rollback_id, image_id]
+        elif earlier[-1:] != [image_id]:
+            self.services[service_id] = [image_id]
 
     def needed_by(self, service_ids: Collection[str]) -> set[str]:
         """The images that these services need for a restart or a rollback."""

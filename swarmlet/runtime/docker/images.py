@@ -16,12 +16,18 @@ from dataclasses import dataclass, field
 import structlog
 from docker import APIClient
 
+from swarmlet.registry.pinning import LOGIN_ADVICE
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.util.task_set import first_of
 
 _ID = re.compile(r"sha256:[0-9a-f]{64}")
+_DENIAL = re.compile(
+    r"unauthorized|forbidden|(?<!permission )denied|auth credentials|authentication required|authorization",
+    re.IGNORECASE,
+)
+"""In the words of registries and of both image stores. "Permission denied" is the kernel's."""
 _log = structlog.get_logger(__name__)
 RESPONSE_TIMEOUT_SECONDS = 15.0
 """How long a task whose image is on the node waits for the registry's first response."""
@@ -70,7 +76,7 @@ class Images:
         if not pulls.reason:
             return
         if await self._engine.find(APIClient.inspect_image, image) is None:
-            raise TaskRejected(f"No such image: {image} ({pulls.reason})")
+            raise _not_pulled(image, auth, pulls.reason)
         _log.warning("cannot pull an image, using the engine's local copy", image=image, reason=pulls.reason)
 
     async def replace(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
@@ -81,7 +87,7 @@ class Images:
         pulls = self._pulls.setdefault((image, auth), _Pulls())
         await self._pull_once(image, auth, pulls, _now(), progress)
         if pulls.reason:
-            raise TaskRejected(f"No such image: {image} ({pulls.reason})")
+            raise _not_pulled(image, auth, pulls.reason)
 
     async def _pull_once(
         self, image: str, auth: bytes, pulls: _Pulls, requested: float, progress: Callable[[str], None]
@@ -115,6 +121,14 @@ async def _until_stalled(pulls: _Pulls, requested: float) -> None:
         await asyncio.sleep(min(left, RESPONSE_TIMEOUT_SECONDS))
     pulls.reason = "the registry does not respond"
     pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
+
+
+def _not_pulled(image: str, auth: bytes, reason: str) -> TaskRejected:
+    text = f"No such image: {image} ({reason})"
+    if not _DENIAL.search(reason):
+        return TaskRejected(text)
+    cause = "the service's login may have expired" if auth else "the service has no login for the registry"
+    return TaskRejected(f"{text}; {cause}: {LOGIN_ADVICE}")
 
 
 def lacks_image(error: EngineRefused) -> bool:

@@ -424,7 +424,7 @@ class DockerController(Controller):
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
         pull_auth = self._task.spec.container_spec.pull_auth
         pull = partial(self._runtime.images.provide, config["Image"], pull_auth, self._progress)
-        await self._runtime.cleanup.provide(self._task.service_id, config["Image"], pull)
+        await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
             return await self._act(self._created(config))
         except EngineRefused as error:

@@ -226,6 +226,17 @@ def test_characters_that_the_locale_does_not_have_are_escaped(daemon: FakeDaemon
     assert '"an error that is too long for\\u2026"' in result.stdout
 
 
+def test_a_forced_ascii_locale_prints_utf_8(daemon):
+    daemon.services[SERVICE_ID] = service()
+    daemon.tasks = [task(1, err="café")]
+    ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+
+    result = process("service", "ps", "web", SWARMLET_HOST=str(daemon.socket), **ascii_only)
+
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "café" in result.stdout
+
+
 def test_output_that_nobody_reads_any_more_is_no_error(daemon: FakeDaemon) -> None:
     command = f"'{sys.executable}' -m swarmlet service create --help | head -n 1"
 

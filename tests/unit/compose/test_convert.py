@@ -229,3 +229,18 @@ def test_a_contradiction_is_told_with_its_place(text: str, message: str) -> None
 
     assert str(raised.value).startswith("stack.yml:")
     assert message in str(raised.value)
+
+
+@pytest.mark.parametrize("setting", ["pids_limit: -1", "deploy: {resources: {limits: {pids: -1}}}"])
+def test_a_limit_of_minus_one_process_is_none(setting):
+    stack = a_stack(f"services: {{web: {{image: a, {setting}}}}}")
+
+    assert stack.services["web"].task_template.resources.limits.pids == 0
+
+
+def test_a_name_in_extra_hosts_may_have_several_addresses():
+    stack = a_stack("services: {web: {image: a, extra_hosts: {db: [10.0.0.1, '[::1]'], mail: 10.0.0.2}}}")
+
+    hosts = stack.services["web"].task_template.container_spec.hosts
+
+    assert list(hosts) == ["10.0.0.1 db", "::1 db", "10.0.0.2 mail"]

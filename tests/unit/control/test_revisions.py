@@ -99,7 +99,7 @@ async def test_going_back_uses_the_newest_credentials_for_the_registry(image, ex
 
     await go_back(desk, service, 1)
 
-    assert desk.control.pull_auth(service.id) == expected
+    assert desk.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth == expected
 
 
 @pytest.mark.parametrize("gone", [a_secret("key"), a_config("conf"), a_network("front")], ids=type)

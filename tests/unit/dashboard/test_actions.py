@@ -10,10 +10,11 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control import frontend
+from swarmlet.registry import pinning
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_network, a_node, a_service, a_task
 from tests.unit.dashboard.pages import Pages, the_pages
+from tests.unit.registry.server import answering
 
 OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 
@@ -53,11 +54,11 @@ async def test_only_operators_have_a_registry_asked_and_with_the_services_creden
 ) -> None:
     requested: list[tuple[str, bytes]] = []
 
-    def pin(image: str, auth: bytes) -> PinnedImage:
+    def pin(image: str, auth: bytes, _away: object) -> PinnedImage:
         requested.append((image, auth))
-        return PinnedImage(image)
+        return PinnedImage(image) if auth else PinnedImage(image, reason="denied", is_denied=True)
 
-    monkeypatch.setattr(frontend, "pin", pin)
+    monkeypatch.setattr(pinning, "_pin", pin)
     service = a_service("web")
     container = service.spec.task_template.container_spec
     container.image, container.pull_auth = "example.com/web:1", b"secret"
@@ -71,7 +72,21 @@ async def test_only_operators_have_a_registry_asked_and_with_the_services_creden
         for image in ("example.com/web:2", "elsewhere.example/web:3"):
             assert (await pages.act("service update", id="web", image=image))[0] == 200
 
-    assert requested == [("example.com/web:2", b"secret"), ("elsewhere.example/web:3", b"")]
+    assert [each for each in requested if each[1]] == [("example.com/web:2", b"secret")]
+
+
+async def test_an_update_that_would_stay_on_the_old_digest_for_want_of_a_login_is_refused():
+    with answering(lambda *_: (401, {"WWW-Authenticate": 'Basic realm="test"'}, b"")) as registry:
+        service = a_service("web")
+        service.spec.task_template.container_spec.image = f"{registry}/web:1@sha256:{'a' * 64}"
+        async with the_pages(service) as pages:
+            pages.node.runtime = "docker"
+            await pages.log_in(**OPERATOR)
+
+            _, response = await pages.act("service update", id="web", image=f"{registry}/web:1")
+
+            assert "--with-registry-auth" in response["error"]
+            assert pages.desk.store.view.services.by_name("web").spec == service.spec
 
 
 async def test_a_node_is_drained() -> None:

@@ -11,9 +11,11 @@ import pytest
 from aiohttp import WSServerHandshakeError
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.dashboard import shell
 from swarmlet.dashboard.auth import Authenticator
 from tests.builders import NOW, a_cluster, a_config, a_service
+from tests.unit.control.fakes import a_spec
 from tests.unit.dashboard.pages import the_pages
 
 OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
@@ -109,6 +111,30 @@ async def test_a_viewer_sees_no_values_and_changes_nothing() -> None:
         assert status == 403
         assert refusal["error"] == "joe is not allowed to do this: it requires an operator"
         assert (await pages.get("/api/inspect/config/nginx.conf"))[1]["Spec"]["Data"] == ""
+
+
+@pytest.mark.parametrize("role", [pb.ACCESS_ROLE_VIEWER, pb.ACCESS_ROLE_OPERATOR])
+async def test_only_operators_see_the_options_of_volumes_and_logs(role):
+    async with the_pages(a_cluster(feature_level=FEATURE_LEVEL)) as pages:
+        control, spec = pages.desk.control, a_spec("web")
+        await control.create_service(pb.CreateServiceRequest(spec=spec))
+        mount = spec.task_template.container_spec.mounts.add(
+            type=pb.MOUNT_TYPE_VOLUME, source="a", target="/a"
+        )
+        spec.task_template.log_driver.name = "splunk"
+        for password in ("hunter1", "hunter2"):
+            mount.volume_options.driver_config.options["o"] = f"password={password}"
+            spec.task_template.log_driver.options["splunk-token"] = password
+            version = pages.desk.store.view.services.by_name("web").version.index
+            await control.update_service(
+                pb.UpdateServiceRequest(service_id="web", version=version, spec=spec)
+            )
+        await pages.log_in(name="joe", role=role)
+
+        for path in ("/api/inspect/service/web", "/api/history/web"):
+            shown = str((await pages.get(path))[1])
+            assert "splunk-token" in shown
+            assert ("hunter" in shown) == (role == pb.ACCESS_ROLE_OPERATOR)
 
 
 async def test_a_shell_takes_a_right_of_its_own() -> None:

@@ -40,11 +40,13 @@ async def test_a_terminals_log_has_no_frames() -> None:
     service.spec.task_template.container_spec.tty = True
     task = a_task(service)
     async with an_api(service, task) as api:
-        api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+        line = a_line("one")
+        line.has_carriage_return = True
+        api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=[line]))
 
         assert await read(api, f"/tasks/{task.id}/logs?stdout=1") == (
             "application/vnd.docker.raw-stream",
-            b"one\n",
+            b"one\r\n",
         )
 
 

@@ -139,3 +139,13 @@ async def allow_devices(api: Api) -> None:
     await api.desk.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
+
+
+@pytest.mark.parametrize("state", [pb.LOCAL_NODE_STATE_INACTIVE, pb.LOCAL_NODE_STATE_ACTIVE])
+async def test_forcing_a_new_cluster_outside_of_a_swarm_makes_an_ordinary_one(state):
+    async with an_api(a_cluster()) as api:
+        api.node.state = state
+
+        await api.post("/swarm/init", {"ForceNewCluster": True})
+
+        assert api.node.asked[0].force_new_cluster == (state == pb.LOCAL_NODE_STATE_ACTIVE)

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control import frontend
 from swarmlet.engineapi import tasks
 from swarmlet.engineapi.preserve_fields import preserve_fields
+from swarmlet.registry import pinning
 from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
-from tests.builders import a_job, a_node, a_service, a_task
+from tests.builders import a_job, a_network, a_node, a_service, a_task
 from tests.unit.engineapi.api import Api, an_api
 
 DIGEST = f"sha256:{'a' * 64}"
@@ -271,11 +271,11 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bytes]]:
     """What it was asked for; it knows every image."""
     requested: list[tuple[str, bytes]] = []
 
-    def pin(image: str, auth: bytes) -> PinnedImage:
+    def pin(image: str, auth: bytes, _away: object) -> PinnedImage:
         requested.append((image, auth))
         return PinnedImage(f"{image}@{DIGEST}")
 
-    monkeypatch.setattr(frontend, "pin", pin)
+    monkeypatch.setattr(pinning, "_pin", pin)
     return requested
 
 
@@ -365,3 +365,12 @@ async def test_credentials_that_cannot_be_read_are_refused(header: str) -> None:
         else:
             assert status == 400
             assert found["message"].startswith("invalid X-Registry-Auth header")
+
+
+async def test_a_network_without_addresses_such_as_host_is_listed_in_the_endpoint():
+    service, host = a_service("web"), a_network("host")
+    service.spec.task_template.networks.add(target=host.id)
+    async with an_api(host, service) as api:
+        shown = await api.get("/services/web")
+
+    assert shown["Endpoint"] == {"Spec": {"Mode": "vip"}, "VirtualIPs": [{"NetworkID": host.id}]}

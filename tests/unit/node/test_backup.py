@@ -34,9 +34,14 @@ class FakeRaft:
 class FakeControl:
     def __init__(self) -> None:
         self.has_leader = True
+        self.recorded = []
 
     def with_options(self, options: CallOptions) -> FakeControl:
+        self.author = options.author
         return self
+
+    async def record_backup(self, _request):
+        self.recorded.append(self.author.name)
 
     async def be_current(self) -> None:
         if not self.has_leader:
@@ -56,7 +61,9 @@ def manager() -> FakeManager:
 
 
 async def saved(manager: FakeManager) -> list[pb.BackupResponse]:
-    messages = backups.backup(cast(Manager, manager), cluster_id="cluster", now=lambda: NOW)
+    messages = backups.backup(
+        cast(Manager, manager), cluster_id="cluster", author=pb.Author(name="ann"), now=lambda: NOW
+    )
     return [message async for message in messages]
 
 
@@ -75,6 +82,7 @@ async def test_the_header_comes_first_and_the_state_in_pieces(
     assert (first.header.cluster_id, first.header.raft_index, first.header.generation) == ("cluster", 7, 1)
     assert first.header.time.ToDatetime(NOW.tzinfo) == NOW
     assert not first.warnings
+    assert manager.control.recorded == ["ann"]
     state = b"".join(piece.state for piece in pieces)
     assert len(state) == first.header.payload_bytes
     assert state == b"".join(manager.store.snapshot())

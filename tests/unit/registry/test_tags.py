@@ -63,6 +63,7 @@ async def test_a_credential_helper_renews_what_has_expired(tmp_path, monkeypatch
 
     assert found.image.name == f"{address}/web:1@{DIGEST}"
     assert credentials.decode(found.login)["password"] == "fresh"
+    assert found.denied_logins == (EXPIRED,)
 
 
 async def test_a_denial_says_what_to_do_and_shows_no_password():

@@ -28,7 +28,6 @@ from swarmlet.cli.wait.timeout import wait_timeout_flag
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
-    from swarmlet.registry.pinning import PinnedImage
     from swarmlet.stack.preview import Preview
 
 _complete = names("services")
@@ -41,8 +40,7 @@ _complete = names("services")
 @click.pass_obj
 def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     from swarmlet.cli.commands.service.spec import build_spec
-    from swarmlet.cli.images import resolve
-    from swarmlet.registry.pinning import warnings_of
+    from swarmlet.cli.images import Lookup, resolve
 
     image, *command = args
     if command and command[0].startswith("--") and command[0].partition("=")[0] in flag_names():
@@ -56,10 +54,11 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     container.pull_auth = _credentials(image, given)
     client = options.connect()
     resolve_files(client, container.secrets, container.configs)
-    pinned = resolve(client, {image: container.pull_auth}, send_request=not given["no_resolve_image"])[image]
-    pinned.put_into(spec.task_template)
+    lookup = Lookup(image, container.pull_auth)
+    resolve(client, lookup, send_request=not given["no_resolve_image"])
+    lookup.found.put_into(spec.task_template)
     response = client.create(spec)
-    warn((*warnings_of([pinned]), *response.warnings))
+    warn((*lookup.warnings, *response.warnings))
     click.echo(response.service_id)
     created = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
     _wait(client, [created], given)
@@ -128,7 +127,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     if given["rollback"] and changed_beside_rollback(given):
         raise CliError("other flags may not be combined with --rollback")
 
-    pinned: PinnedImage | None = None
+    lookup = None
     typed = dict(given)
     in_vain: list[str] = []
 
@@ -140,10 +139,11 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         ]
         has_ports = found.endpoint.spec == spec.endpoint_spec
         apply_update(spec, given, found.endpoint.ports if has_ports else ())
-        if pinned is not None:
-            pinned.put_into(spec.task_template)
-        if given["with_registry_auth"]:
-            container = spec.task_template.container_spec
+        container = spec.task_template.container_spec
+        if lookup is not None:
+            lookup.found.put_into(spec.task_template)
+            container.pull_auth = lookup.login
+        elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)
 
     client = options.connect()
@@ -151,12 +151,11 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     resolve_files(client, given["secret_add"], given["config_add"])
     warnings: Iterable[str] = ()
     if (image := given["image"]) is not None:
-        from swarmlet.cli.images import resolve
-        from swarmlet.registry.pinning import warnings_of
+        from swarmlet.cli.images import Lookup, resolve
 
-        credentials = _credentials(image, given)
-        pinned = resolve(client, {image: credentials}, send_request=not given["no_resolve_image"])[image]
-        warnings = warnings_of([pinned])
+        lookup = Lookup(image, _credentials(image, given), client.get(pb.Service, args[0]))
+        resolve(client, lookup, send_request=not given["no_resolve_image"])
+        warnings = lookup.warnings
     if given["dry_run"]:
         preview = _preview(client, args[0], None if given["rollback"] else edit)
         preview.warnings[:0] = (*warnings, *sorted(in_vain))

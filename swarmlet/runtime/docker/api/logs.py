@@ -90,8 +90,8 @@ class _Line:
         return cls(timestamp, details, bytearray(data))
 
     def record(self, stream: pb.LogStream.ValueType) -> LogRecord:
-        data = bytes(self.data.removesuffix(b"\n").removesuffix(b"\r"))
-        return LogRecord(self.timestamp, stream, data, self.details)
+        line = bytes(self.data.removesuffix(b"\n"))
+        return LogRecord(self.timestamp, stream, line.removesuffix(b"\r"), self.details, line.endswith(b"\r"))
 
 
 async def _terminal_lines(raw: aiohttp.StreamReader, with_details: bool) -> AsyncIterator[bytes]:

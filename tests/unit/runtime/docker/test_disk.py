@@ -10,6 +10,7 @@ from swarmlet.api.disks import validate_cleanup
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.dashboard.problems import disk_problem
 from swarmlet.dashboard.rows import node_row
+from swarmlet.runtime.docker import image_store
 from swarmlet.runtime.docker.disk import EngineDisk
 from swarmlet.runtime.docker.image_records import ImageRecords
 from tests.builders import a_node
@@ -39,6 +40,47 @@ def test_a_rollback_makes_the_older_image_the_latest(tmp_path):
 
     assert list(loaded.pulled) == ["b", "a", "c"]
     assert (loaded.needed_by(["web"]), loaded.needed_by(["db"])) == ({"a", "c"}, set())
+
+
+def test_the_image_of_the_rollback_is_kept_and_not_that_of_a_failed_release():
+    records = ImageRecords()
+
+    for image, rollback in (("good", ""), ("broken", "good"), ("better", "good"), ("better", "")):
+        records.used_by("web", image, rollback)
+
+    assert records.needed_by(["web"]) == {"good", "better"}
+
+
+@pytest.mark.parametrize(("images_free", "volumes_free"), [(50, 900), (900, 50)])
+async def test_with_containerds_store_its_disk_is_cleaned_and_the_fuller_one_reported(
+    tmp_path, monkeypatch, images_free, volumes_free
+):
+    for pid, name in enumerate(("other", "engines")):
+        (tmp_path / name).mkdir()
+        (tmp_path / f"{name}.toml").write_text(
+            f'root = "{tmp_path / name}"\n[grpc]\naddress = "/{name}.sock"'
+        )
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / str(pid) / "cmdline").write_text(
+            f"/usr/bin/containerd\0--config\0{tmp_path / name}.toml\0"
+        )
+    free = {"/engine": volumes_free, str(tmp_path / "engines"): images_free}
+    monkeypatch.setattr(image_store, "PROCESSES", tmp_path)
+    monkeypatch.setattr(
+        os, "statvfs", lambda path: SimpleNamespace(f_blocks=1000, f_bavail=free[path], f_frsize=1)
+    )
+
+    async def info():
+        return {
+            "DockerRootDir": "/engine",
+            "DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]],
+            "Containerd": {"Address": "/engines.sock"},
+        }
+
+    disk = EngineDisk(info)
+
+    assert (await disk.measure_images()).free_bytes == images_free
+    assert (await disk.measure()).free_bytes == 50
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"settings": {}}'])

@@ -1,0 +1,41 @@
+"""Looks images up with the logins that services have stored, which no client may read."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.control.base import ControlBase
+from swarmlet.registry.pinning import PinnedImage, pin_each
+from swarmlet.registry.reference import have_same_registry, with_tag
+
+TIMEOUT_SECONDS: Final = 10.0
+"""Less than a client waits for one attempt."""
+
+
+class Images(ControlBase):
+    async def resolve_images(self, request: pb.ResolveImagesRequest) -> pb.ResolveImagesResponse:
+        lookups = {
+            service_id: (image, login)
+            for service_id, image in request.images.items()
+            if (login := self._login_for(service_id, image))
+        }
+        try:
+            pinned = await asyncio.wait_for(asyncio.to_thread(pin_each, lookups.values()), TIMEOUT_SECONDS)
+        except TimeoutError:
+            reason = "the registry does not answer the manager in time"
+            pinned = {
+                each: PinnedImage(with_tag(each[0]), reason=reason, is_unreachable=True)
+                for each in lookups.values()
+            }
+        return pb.ResolveImagesResponse(
+            images={service_id: pinned[lookup].to_message() for service_id, lookup in lookups.items()}
+        )
+
+    def _login_for(self, service_id: str, image: str) -> bytes:
+        """Empty for an image of another registry, which must not get the login."""
+        if (service := self.store.view.services.get(service_id)) is None:
+            return b""
+        container = service.spec.task_template.container_spec
+        return container.pull_auth if have_same_registry(container.image, image) else b""
