@@ -15,6 +15,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 
 CRON_LENGTH_MAX = 256
+_SKIPPED_SEPARATOR = " UTC: "
 
 
 def is_job(mode: pb.ServiceMode) -> bool:
@@ -72,6 +73,19 @@ def begin_run(status: pb.JobStatus, now: datetime, *, beside: bool = False) -> N
         status.earlier_iterations.append(status.job_iteration.index)
     status.job_iteration.index += 1
     status.last_execution.FromDatetime(now)
+
+
+def note_skipped(status: pb.JobStatus, due: datetime, reason: str) -> None:
+    """Records that the run which was due at that time is left out."""
+    status.skipped = f"{due:%Y-%m-%d %H:%M:%S}{_SKIPPED_SEPARATOR}{reason}"
+
+
+def skipped_at(status: pb.JobStatus) -> datetime | None:
+    """Returns when the newest run that was left out was due."""
+    try:
+        return datetime.fromisoformat(status.skipped.partition(_SKIPPED_SEPARATOR)[0]).replace(tzinfo=UTC)
+    except ValueError:
+        return None
 
 
 def runs_of(status: pb.JobStatus) -> list[int]:

@@ -7,6 +7,7 @@ problem.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -18,6 +19,8 @@ from swarmlet.dashboard.rows import Row
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
+_KINDS: Final = ("majority", "node", "manager", "disk", "volume", "service", "image", "certificate")
+"""In the order in which problems of one severity are listed."""
 
 START_SECONDS: Final = 30.0
 """How long a task may take to start before that counts as a problem."""
@@ -33,7 +36,7 @@ _FAILURES_MIN: Final = 3
 _DISK_CRITICAL_PERCENT: Final = 3
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
-_FAILED: Final = frozenset({"failed", "rejected"})
+FAILED: Final = frozenset({"failed", "rejected"})
 _TO_GO: Final = frozenset({"shutdown", "remove", "failed", "rejected", "orphaned"})
 """As a desired state: the task is not wanted any more."""
 
@@ -78,7 +81,7 @@ class Health:
 class Problem:
     severity: str
     kind: str
-    """One of "majority", "manager", "node", "disk", "volume", "service" and "certificate"."""
+    """One of `_KINDS`."""
     id: str
     title: str
     reason: str = ""
@@ -90,8 +93,15 @@ class Problem:
         return {key: value for key, value in vars(self).items() if value}
 
 
-def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
-    """Counts tasks as `service ls` does."""
+def slot_of(task: Row) -> object:
+    """Returns what a task has in common with those that it replaces."""
+    return task.get("slot") or task.get("node", task["id"])
+
+
+def health_of(
+    service: Row, tasks: Collection[Row], now: float, move_ends: Mapping[str, float] | None = None
+) -> Health:
+    """Counts tasks as `service ls` does. One that waits for a volume's move is not late until its end."""
     health, is_job = Health(), service["iteration"] is not None
     tasks = [task for task in tasks if "oneOff" not in task]
     if is_job:
@@ -99,9 +109,9 @@ def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
         tasks = [task for task in tasks if task.get("iteration") == service["iteration"]]
     slots, completed = set(), set()
     for task in tasks:
-        state, slot = task["state"], task.get("slot") or task.get("node", task["id"])
+        state, slot = task["state"], slot_of(task)
         is_wanted = task.get("desired", "new") not in _TO_GO
-        if is_wanted or (is_job and state in _FAILED):
+        if is_wanted or (is_job and state in FAILED):
             slots.add(slot)
         if "node" not in task:
             health.unplaced += is_wanted
@@ -118,10 +128,13 @@ def health_of(service: Row, tasks: Collection[Row], now: float) -> Health:
                 continue
             if state not in _ENDED:
                 health.starting += 1
-                created = task["created"]
-                health.waiting_since = min(health.waiting_since or created, created)
+                moves = [move_ends.get(name, 0) for name in task.get("volumes", ())] if move_ends else []
+                due_at = max([task["created"], *moves])
+                health.waiting_since = min(health.waiting_since or now, due_at)
+                if due_at == math.inf:
+                    continue
         is_of_now = task.get("version", 0) == service["version"]
-        if state in _FAILED and is_of_now and now - task["since"] < FAILURE_SECONDS:
+        if state in FAILED and is_of_now and now - task["since"] < FAILURE_SECONDS:
             health.failed += 1
         if task.get("error") and (is_of_now or is_wanted) and task["since"] >= health.reason_at:
             health.reason, health.reason_at = task["error"], task["since"]
@@ -152,6 +165,7 @@ def is_update_to_blame(service: Row, health: Health, now: float) -> bool:
 def service_problem(
     service: Row, health: Health, now: float, nodes: Mapping[str, Row] | None = None
 ) -> Problem | None:
+    """Returns the worst problem of a service that is no job."""
     name, update = service["name"], service["update"]
     facts = {"undo": is_update_to_blame(service, health, now), "task": health.reason_task}
     left_on = [nodes[each] for each in health.left_on if each in nodes] if nodes and health.unplaced else []
@@ -169,10 +183,6 @@ def service_problem(
             severity, "service", service["id"], title, reason="\n".join(reported), since=since, facts=facts
         )
 
-    if service["iteration"] is not None:
-        if health.failed and health.completed < health.wanted:
-            return problem(WARNING, f"Job {name} fails", health.reason_at)
-        return None
     is_short = health.running < health.wanted
     # Right after a change there may be no task yet.
     is_late = now - (health.waiting_since or max(health.reason_at, service["updated"])) > START_SECONDS
@@ -182,23 +192,37 @@ def service_problem(
     if update["state"] in ("paused", "rollback_paused"):
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
-        return problem(severity, title, update["started"], update["message"])
+        return problem(severity, title, update["started"], _failure(service["image"], update["message"]))
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.
         return None
+    failure = _failure(update["failedImage"], update["failure"])
+    blamed = failure if update["state"] == "rollback_started" else ""
+    if facts["undo"]:
+        blamed = _failure(service["image"], "")
     if is_short and (has_failed or is_late):
         title = f"{name} does not run" if severity == CRITICAL else f"{name} has {count}"
-        return problem(severity, title, health.reason_at or health.waiting_since or service["updated"])
+        since = health.reason_at or health.waiting_since or service["updated"]
+        return problem(severity, title, since, blamed)
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
-        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.reason_at)
+        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.reason_at, blamed)
+    if service["undo"]:
+        # Only an automatic rollback leaves no previous spec; a user's own is no problem.
+        return None
     if update["state"] == "rollback_started":
-        return problem(WARNING, f"{name} is being rolled back, {count}", update["started"], update["message"])
-    is_recent = now - update["completed"] < ROLLBACK_SECONDS
-    if update["state"] == "rollback_completed" and is_recent and not service["undo"]:
+        title = f"The update of {name} failed and is being rolled back, {count}"
+        return problem(WARNING, title, update["started"], failure or update["message"])
+    if update["state"] == "rollback_completed" and now - update["completed"] < ROLLBACK_SECONDS:
         title = f"The last update of {name} failed and was rolled back"
-        return problem(WARNING, title, update["completed"])
+        return problem(WARNING, title, update["completed"], failure)
     return None
+
+
+def _failure(image: str, reason: str) -> str:
+    """Says which image an update failed with, and why. Its digest is cut short, to leave room for that."""
+    name, separator, digest = image.partition("@sha256:")
+    return f"Image: {name}{separator}{digest[:12]}\n{reason}".strip() if image else reason
 
 
 def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
@@ -291,5 +315,6 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
     """Worst first, and among equals the newest."""
-    order = {"majority": 0, "node": 1, "manager": 2, "disk": 3, "volume": 4, "service": 5, "certificate": 6}
-    return sorted(problems, key=lambda p: (_SEVERITIES.index(p.severity), order[p.kind], -p.since, p.title))
+    return sorted(
+        problems, key=lambda p: (_SEVERITIES.index(p.severity), _KINDS.index(p.kind), -p.since, p.title)
+    )

@@ -12,13 +12,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.jobs import schedule_of
+from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import in_state_since
 from swarmlet.api.volumes import describe_mark, volume_names
 from swarmlet.ca.certificate_state import error_of, expiring_from
+from swarmlet.registry.reference import followed_tag
 from swarmlet.store.volumes import ignores_claims
 
 Row = dict[str, Any]
@@ -59,7 +60,7 @@ def service_row(service: pb.Service) -> Row:
     spec, template = service.spec, service.spec.task_template
     container, resources = template.container_spec, template.resources
     schedule = schedule_of(spec.mode)
-    update = service.update_status
+    update, skipped = service.update_status, skipped_at(service.job_status)
     return {
         "id": service.id,
         "name": spec.name,
@@ -79,6 +80,8 @@ def service_row(service: pb.Service) -> Row:
             "started": seconds(update.started_at),
             "completed": seconds(update.completed_at),
             "output": update.output,
+            "failure": update.failure,
+            "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },
         "ports": [
@@ -107,6 +110,10 @@ def service_row(service: pb.Service) -> Row:
         "schedule": schedule.cron if schedule is not None else "",
         "nextRun": seconds(service.job_status.next_run),
         "lastRun": seconds(service.job_status.last_execution),
+        "skipped": service.job_status.skipped,
+        "skippedAt": 0 if skipped is None else skipped.timestamp(),
+        "follows": followed_tag(spec),
+        "canaryWaits": bool(spec.canary.wait_ns),
         "autoscale": service.autoscale_status.message,
     }
 
@@ -200,6 +207,7 @@ def claim_row(claim: pb.VolumeClaim) -> Row:
         "node": spec.node_id,
         "hostname": spec.hostname,
         "released": spec.released,
+        "updated": seconds(claim.updated_at),
         "supersedes": [pending.node_id for pending in claim.pending_marks if claim.has_data],
         "move": {
             "state": word_of(pb.VolumeMoveState, move.state),
@@ -225,6 +233,17 @@ def certificate_row(certificate: pb.Certificate) -> Row:
     }
 
 
+def tag_row(tag: pb.FollowedTag) -> Row:
+    # One failed check is repeated within a minute, unless the registry has asked for a pause.
+    is_lasting = tag.failures > 1 or tag.HasField("backoff_until")
+    return {
+        "id": tag.id,
+        "name": tag.spec.name,
+        "error": tag.error if is_lasting else "",
+        "refusals": dict(tag.refusals),
+    }
+
+
 ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "node": node_row,
     "service": service_row,
@@ -234,5 +253,6 @@ ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "config": file_row,
     "volume_claim": claim_row,
     "certificate": certificate_row,
+    "followed_tag": tag_row,
 }
 """By the kinds of `control.watch`."""

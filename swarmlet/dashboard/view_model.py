@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.dashboard import problems
 from swarmlet.dashboard.closed_ports import with_closed_ports
+from swarmlet.dashboard.images import image_problems
+from swarmlet.dashboard.jobs import job_problem
 from swarmlet.dashboard.problems import Health, Problem
 from swarmlet.dashboard.rows import ROWS, Row
-from swarmlet.dashboard.volumes import volume_problems
+from swarmlet.dashboard.volumes import move_ends, volume_problems
 
 NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost": 0, "self": "", "answers": ""}
 
@@ -102,8 +104,9 @@ class ViewModel:
         `is_complete` checks every service again: some problems only show after a while.
         """
         services = self._rows["service"]
+        moved = move_ends(self._rows["volume_claim"].values())
         for service_id in services if is_complete else self._changed["service"] & services.keys():
-            self._judge(services[service_id], now)
+            self._judge(services[service_id], now, moved)
         rows: list[str] = []
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
@@ -138,14 +141,18 @@ class ViewModel:
     def _with_health(self, service_id: str) -> Row:
         return {**self._rows["service"][service_id], **self._health[service_id].row()}
 
-    def _judge(self, service: Row, now: float) -> None:
+    def _judge(self, service: Row, now: float, moved: Mapping[str, float]) -> None:
         service_id = service["id"]
-        health = problems.health_of(service, self._tasks_of.get(service_id, {}).values(), now)
+        tasks = self._tasks_of.get(service_id, {}).values()
+        health = problems.health_of(service, tasks, now, moved)
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)
-        found = problems.service_problem(service, health, now, self._rows["node"])
-        found = with_closed_ports(found, service, self._tasks_of.get(service_id, {}).values())
+        if service["iteration"] is None:
+            found = problems.service_problem(service, health, now, self._rows["node"])
+            found = with_closed_ports(found, service, tasks)
+        else:
+            found = job_problem(service, health, tasks, now)
         before = self._service_problems.pop(service_id, None)
         if found is not None:
             # What fails again and again does so since the first time.
@@ -172,6 +179,7 @@ class ViewModel:
                 *down,
                 *disks,
                 *volumes,
+                *image_problems(services, self._rows["followed_tag"].values()),
                 *filter(None, certificates),
                 *self._service_problems.values(),
             ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -30,6 +31,16 @@ def volume_problems(
         for found in _problems(service, tasks, nodes, holders, claimed):
             yield found
             break
+
+
+def move_ends(claims: Iterable[Row]) -> dict[str, float]:
+    """Returns when the last move of each volume ended, by name; infinity while it goes on."""
+    ends: dict[str, float] = {}
+    for claim in claims:
+        if claim["move"]["to"]:
+            end = claim["updated"] if claim["move"]["state"] in ("done", "failed") else math.inf
+            ends[claim["name"]] = max(end, ends.get(claim["name"], 0))
+    return ends
 
 
 def _problems(

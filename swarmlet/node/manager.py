@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from datetime import datetime
@@ -35,7 +36,7 @@ from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
 from swarmlet.control.grpc import add_control_to_server, call, forwarded_author, reporting_errors
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
-from swarmlet.dashboard.notify.notifier import keep_notifying
+from swarmlet.dashboard.notify.notifier import Outage, keep_notifying
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.certificates.issuer import keep_certificates, real_outside
 from swarmlet.manager.controllers import all_controllers
@@ -56,6 +57,7 @@ from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_marks import reconcile_marks
 from swarmlet.manager.volume_mover import keep_moving
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.leader_contact import record_outages
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
 from swarmlet.node.security.autolock import KeyReconciler
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
@@ -176,6 +178,8 @@ class Manager:
         self._keys = KeyReconciler(
             keystore=vault, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
         )
+        self._leader_contact = state.leader_contact
+        self._outages: deque[Outage] = deque()
         self._ports = AsyncExitStack()
         self.warnings: list[str] = []
         """For `system info`."""
@@ -194,10 +198,12 @@ class Manager:
     async def start(self) -> None:
         """Opens the ports and begins to take part. Raises SwarmletError when a port is taken."""
         await self._open_ports()
+        outages = record_outages(self._leader_contact, self.raft, self.store, self._now, self._outages)
         self._tasks = [
             asyncio.create_task(self.raft.run(), name="raft"),
             asyncio.create_task(self._follow_leadership(), name="leadership"),
             asyncio.create_task(self._follow_cluster(), name="cluster"),
+            asyncio.create_task(outages, name="outages"),
             asyncio.create_task(self._keys.run(), name="keys"),
             asyncio.create_task(self._relay.run(), name="relay"),
             asyncio.create_task(self._dismissed.wait(), name="dismissal"),
@@ -431,7 +437,7 @@ class Manager:
             "transport-switch": lambda: keep_on_transport(self.dispatcher, self.address),
             "volume-move": lambda: keep_moving(store, self._calls, now),
             "volume-marks": lambda: reconcile_marks(store, self._calls),
-            "notifications": lambda: keep_notifying(self._control, now),
+            "notifications": lambda: keep_notifying(self._control, now, self._outages),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),
             "one-off-tasks": self._control.runs.remove_abandoned,

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
+import time
 from contextlib import closing
+from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import docker
 import pytest
 
 from swarmlet.lab import layout
+from swarmlet.node.leader_contact import OUTAGE_MIN
 from tests.e2e.conftest import Commands
 
 pytestmark = pytest.mark.timeout(240)
@@ -66,3 +70,46 @@ def test_a_problem_is_posted_once_and_resolved_by_the_next_leader(lab: Commands,
     finally:
         lab.swarmlet("swarm", "update", "--notify", "off")
     assert "Notifications" not in lab.swarmlet("system", "info")
+
+
+@pytest.mark.slow
+def test_a_failed_update_is_posted_with_its_reason_but_without_the_checks_output(lab, receiver) -> None:
+    url, problems = receiver
+    lab.swarmlet("service", "create", "--no-resolve-image", "--name=checked", "good:1", "sleep", "3600")
+    lab.swarmlet("swarm", "update", "--notify", url)
+    try:
+        refusal = lab.swarmlet(
+            *("service", "update", "--no-resolve-image", "--image=bad:2", "--update-failure-action=rollback"),
+            *("--health-cmd=echo hunter2; false", "--health-interval=200ms", "--health-retries=1", "checked"),
+            fails=True,
+        )
+        (posted,) = lab.until(lambda: [each for each in problems if "checked" in each["title"]], "a post")
+    finally:
+        lab.swarmlet("swarm", "update", "--notify", "off")
+
+    assert "hunter2" in refusal
+    assert posted["reason"].startswith("Image: bad:2\nchecked.1: task: unhealthy")
+    assert "hunter2" not in json.dumps(problems)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault", "count"), [("kill", 2), ("kill", 3), ("pause", 2)])
+def test_the_next_leader_posts_the_time_without_a_majority(lab, receiver, fault, count) -> None:
+    url, problems = receiver
+    managers = [name for name, node in lab.status().items() if node["role"] == "manager"]
+    lab.swarmlet("swarm", "update", "--notify", url)
+    try:
+        lab.until(lambda: len(list(lab.directory.glob("*/**/leader-contact"))) == 3, "all managers know")
+        lost_at = time.time()
+        for name in managers[:count]:
+            lab.lab(fault, name)
+        time.sleep(OUTAGE_MIN.total_seconds() + 2)
+        returned_at = time.time()
+        lab.mend()
+        (posted,) = lab.until(lambda: [each for each in problems if each["kind"] == "majority"], "a post")
+    finally:
+        lab.swarmlet("swarm", "update", "--notify", "off")
+
+    times = re.fullmatch("The managers had no majority from (.*) to (.*) UTC", posted["title"]).groups()
+    start, end = (datetime.fromisoformat(f"{each}Z").timestamp() for each in times)
+    assert lost_at - 5 < start < returned_at - 1 <= end <= time.time()

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import random
 import re
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -238,6 +239,7 @@ class SimManager(Manager):
             token_rng=rng,
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)
+        self._outages = deque()
         self._keeper = MembershipReconciler(self.store, self.raft)
 
     async def take_part(self) -> None:

@@ -1488,10 +1488,15 @@ class UpdateStatus(_message.Message):
     COMPLETED_AT_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    FAILED_IMAGE_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
     """The last lines of the pre_start step that has failed."""
+    failure: _builtins.str
+    """Of an update that was rolled back automatically: why it failed, and its image."""
+    failed_image: _builtins.str
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1504,10 +1509,12 @@ class UpdateStatus(_message.Message):
         completed_at: _timestamp_pb2.Timestamp | None = ...,
         message: _builtins.str = ...,
         output: _builtins.str = ...,
+        failure: _builtins.str = ...,
+        failed_image: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "message", b"message", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

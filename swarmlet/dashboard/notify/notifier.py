@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import datetime
-from typing import Final
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -22,6 +23,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.notify import webhook
 from swarmlet.dashboard.notify.tracker import Tracker
+from swarmlet.dashboard.problems import CRITICAL
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.watch import WatchOverflow
@@ -36,8 +38,15 @@ BACKOFF_SECONDS_MAX: Final = 300.0
 log = structlog.get_logger(__name__)
 
 
-async def keep_notifying(control: Control, now: Callable[[], datetime]) -> None:
-    """Runs while this manager leads. Without a URL it only waits for one."""
+class Outage(NamedTuple):
+    """A time in which the swarm had no leader, so that nobody could post."""
+
+    start: datetime
+    end: datetime
+
+
+async def keep_notifying(control: Control, now: Callable[[], datetime], outages: deque[Outage]) -> None:
+    """Runs while this manager leads. Without a URL it only waits for one. Takes and posts the `outages`."""
     store = control.store
 
     def present_url() -> str:
@@ -48,7 +57,7 @@ async def keep_notifying(control: Control, now: Callable[[], datetime]) -> None:
         while True:
             url = present_url()
             async with asyncio.TaskGroup() as group:
-                work = group.create_task(_Notifier(control, url, now).run()) if url else None
+                work = group.create_task(_Notifier(control, url, now, outages).run()) if url else None
                 while present_url() == url:
                     with suppress(WatchOverflow):
                         await watcher.next()
@@ -74,7 +83,10 @@ class _Leader:
 class _Notifier:
     """For one URL. One task does everything, so nothing changes between a post and its record."""
 
-    def __init__(self, control: Control, url: str, now: Callable[[], datetime]) -> None:
+    def __init__(
+        self, control: Control, url: str, now: Callable[[], datetime], outages: deque[Outage]
+    ) -> None:
+        self._outages = outages
         self._control = control
         self._url = url
         self._now = now
@@ -101,7 +113,12 @@ class _Notifier:
             return None
         stored = self._cluster.notifications
         entries = self._tracker.updated(stored.problems, feed.problems, self._now().timestamp())
+        outages = list(self._outages)
+        known = {(entry.kind, entry.id) for entry in entries}
+        entries[:0] = [new for new in map(_entry_of, outages) if (new.kind, new.id) not in known]
         await self._store(entries, stored.error)
+        for outage in outages:
+            self._outages.remove(outage)
         news = [entry for entry in entries if entry.is_pending][: webhook.PROBLEMS_PER_POST_MAX]
         if not news or asyncio.get_running_loop().time() < self._next_post_at:
             return None
@@ -116,8 +133,9 @@ class _Notifier:
     async def _post(self, news: Sequence[pb.NotifiedProblem]) -> str:
         """Marks the news as delivered, or returns why it is not."""
         loop = asyncio.get_running_loop()
+        leader = self._control.store.view.hostname(self._control.consensus.node_id)
         try:
-            await webhook.post(self._url, webhook.payload(self._cluster.id, news))
+            await webhook.post(self._url, webhook.payload(self._cluster.id, leader, news))
         except webhook.PostFailed as error:
             pause = max(self._backoff.next_seconds(), min(error.retry_after_seconds, 3600))
             self._next_post_at = loop.time() + pause
@@ -140,3 +158,17 @@ class _Notifier:
 
         if desired != self._cluster.notifications:
             await self._control.store.update(write)
+
+
+def _entry_of(outage: Outage) -> pb.NotifiedProblem:
+    """Returns the news of an outage, which is over by the time that anybody can tell."""
+    start, end = (f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}" for at in outage)
+    return pb.NotifiedProblem(
+        kind="majority",
+        id=start,
+        severity=CRITICAL,
+        title=f"The managers had no majority from {start} to {end} UTC",
+        is_resolved=True,
+        is_pending=True,
+        changed_at_seconds=int(outage.end.timestamp()),
+    )

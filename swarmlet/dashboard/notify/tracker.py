@@ -6,6 +6,7 @@ to stay away longer before it counts as resolved, so one that flaps soon stays o
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from copy import deepcopy
 from typing import Final
@@ -26,6 +27,8 @@ PENDING_MAX: Final = 200
 """Further problems wait until some of these are delivered."""
 TITLE_LENGTH_MAX: Final = 160
 REASON_LENGTH_MAX: Final = 400
+_CHECK_OUTPUT: Final = re.compile(r"(?<=task: unhealthy): .*")
+"""A health check's output is one line. It is not posted: it may have a URL with a password."""
 
 Key = tuple[str, str]
 
@@ -80,7 +83,7 @@ def _open(entry: pb.NotifiedProblem, problem: Problem, now: float) -> bool:
     entry.is_resolved, entry.is_pending, entry.changed_at_seconds = False, True, int(now)
     entry.severity = problem.severity
     entry.title = shortened(problem.title, TITLE_LENGTH_MAX)
-    entry.reason = shortened(problem.reason, REASON_LENGTH_MAX)
+    entry.reason = shortened(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX)
     return True
 
 

@@ -42,9 +42,12 @@ class PostFailed(Exception):
         self.retry_after_seconds = retry_after_seconds
 
 
-def payload(cluster_id: str, news: Sequence[pb.NotifiedProblem]) -> dict[str, Any]:
-    share = TEXT_LENGTH_MAX // len(news) - 1
-    text = "\n".join(shortened(_in_words(entry), share) for entry in news)
+def payload(cluster_id: str, leader: str, news: Sequence[pb.NotifiedProblem]) -> dict[str, Any]:
+    """Returns the body of a post. `leader` is a host name: people know it better than the swarm's id."""
+    sender = f"Swarm {cluster_id[:12]}, led by {shortened(leader, 64)}"
+    share = (TEXT_LENGTH_MAX - len(_code_block(sender))) // len(news) - 1
+    body = "\n".join(shortened(_in_words(entry), share) for entry in news)
+    text = f"{body}\n{sender}"
     counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
     summary = ", ".join(f"{n} {word} problem{'s' if n > 1 else ''}" for word, n in sorted(counts.items()))
     return {
@@ -52,11 +55,11 @@ def payload(cluster_id: str, news: Sequence[pb.NotifiedProblem]) -> dict[str, An
         "text": html.escape(text, quote=False),
         "mrkdwn": False,
         # Discord.
-        "content": text,
+        "content": _code_block(text),
         "allowed_mentions": {"parse": []},
         # ntfy.
         "title": f"Swarmlet: {summary}",
-        "message": text.encode()[:_NTFY_BYTES_MAX].decode(errors="ignore"),
+        "message": f"{_cut(body, _NTFY_BYTES_MAX - len(sender.encode()))}\n{sender}",
         # Programs.
         "swarm": cluster_id,
         "problems": [
@@ -91,6 +94,15 @@ async def post(url: str, body: dict[str, Any]) -> None:
     if not 200 <= status < 300:
         seconds = int(retry_after) if retry_after.isdecimal() and len(retry_after) < 9 else 0
         raise PostFailed(f"the server answered with status {status}", seconds)
+
+
+def _code_block(text: str) -> str:
+    """Returns Markdown that shows the text as it is, without links or emphasis, and that it cannot end."""
+    return "```\n{}\n```".format(text.replace("`", "'"))
+
+
+def _cut(text: str, bytes_max: int) -> str:
+    return text.encode()[:bytes_max].decode(errors="ignore")
 
 
 def _in_words(entry: pb.NotifiedProblem) -> str:

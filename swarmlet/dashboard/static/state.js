@@ -6,7 +6,7 @@
 import { batch, signal } from "./vendor/preact.js";
 import { fetchWithKey, key } from "./key.js";
 
-const KINDS = ["node", "service", "task", "network", "secret", "config", "volume_claim", "certificate"];
+const KINDS = ["node", "service", "task", "network", "secret", "config", "volume_claim", "certificate", "followed_tag"];
 const RETRY_MS = [200, 500, 1000, 2000, 4000];
 const LOGGED_OUT = 4401;
 const ASLEEP_MS = 20_000;

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import begin_run, next_run
+from swarmlet.api.jobs import begin_run, next_run, note_skipped
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
@@ -49,7 +49,7 @@ def _begin_or_skip(
     with tx.edit(service) as changed:
         status = changed.job_status
         if reason:
-            status.skipped = f"{due:%Y-%m-%d %H:%M:%S} UTC: {reason}"
+            note_skipped(status, due, reason)
         else:
             is_beside = is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
             begin_run(status, s.now, beside=is_beside)

@@ -404,6 +404,8 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         changed.spec.CopyFrom(previous)
         changed.ClearField("previous_spec")
         note_rollback(changed, service.spec)
+        changed.update_status.failure = message
+        changed.update_status.failed_image = service.spec.task_template.container_spec.image
         changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
         changed.update_status.message = message
 

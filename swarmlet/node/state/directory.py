@@ -4,6 +4,7 @@ lock           held while a daemon runs
 version.json   the format of everything here, and the version that ran here last
 node.json      the swarm this node is in (absent: none)
 runtime.json   what runs its tasks, and why that was chosen
+leader-contact on managers that notify: empty; modified when this one last knew of a leader
 certificates/  its identity
 keys           on managers: the keys that seal what is secret in all of this; absent elsewhere
 raft/          the managers' log and snapshot
@@ -83,6 +84,7 @@ class StateDir:
         self.keys = path / "keys"
         self.raft = path / "raft"
         self.worker = path / "worker"
+        self.leader_contact = path / "leader-contact"
         self._saving = threading.Lock()
         try:
             make_directory(path, 0o700)
@@ -150,6 +152,7 @@ class StateDir:
         """Removes all files of the swarm; node.json first, so that after a crash the node is in no swarm."""
         (self.path / "node.json").unlink(missing_ok=True)
         (self.path / "runtime.json").unlink(missing_ok=True)
+        self.leader_contact.unlink(missing_ok=True)
         self.forget_keys()
         for directory in (self.certificates, self.raft, self.path / "raft.before", self.worker):
             shutil.rmtree(directory, ignore_errors=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import deque
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 
@@ -78,11 +79,28 @@ def test_a_thousand_lost_nodes_are_all_posted_in_bounded_parts() -> None:
 def test_the_text_fits_every_service_and_mentions_nobody() -> None:
     news = [pb.NotifiedProblem(title=f"<!channel> {n}", reason="😀" * 400) for n in range(10)]
 
-    body = webhook.payload("swarm", news)
+    body = webhook.payload("swarm", "manager1", news)
 
     assert len(body["content"]) <= 2000 and len(body["message"].encode()) <= 4096
     assert "<!channel> 9" in body["content"] and "<" not in body["text"]
     assert body["allowed_mentions"] == {"parse": []}
+    assert all("\nSwarm swarm, led by manager1" in body[key] for key in ("text", "content", "message"))
+
+
+def test_users_text_is_no_markdown_in_discord() -> None:
+    news = [pb.NotifiedProblem(title="web fails", reason="``` [click](https://example.test) `")]
+
+    before, inside, after = webhook.payload("swarm", "manager1", news)["content"].split("```")
+
+    assert (before, after) == ("", "") and "[click]" in inside and "`" not in inside
+
+
+def test_the_output_of_a_health_check_is_neither_stored_nor_posted() -> None:
+    reason = "web.1: task: unhealthy: cannot reach db://me:hush@db\ntask: unhealthy: hush"
+
+    _, (stored,) = posts_of(lambda now: [Problem(WARNING, "service", "web", "web fails", reason)], 20)
+
+    assert stored.reason == "web.1: task: unhealthy\ntask: unhealthy"
 
 
 @pytest.fixture
@@ -95,7 +113,7 @@ def quick(monkeypatch) -> None:
 
 @asynccontextmanager
 async def leading(desk):
-    task = asyncio.create_task(notifier.keep_notifying(desk.control, lambda: datetime.now(UTC)))
+    task = asyncio.create_task(notifier.keep_notifying(desk.control, lambda: datetime.now(UTC), deque()))
     try:
         async with asyncio.timeout(30):
             yield
@@ -136,7 +154,7 @@ async def test_a_post_is_retried_and_the_next_leader_only_tells_the_end(quick) -
             second = await received.get()
 
     assert first["text"].startswith("Critical: Node lost is down\nIts daemon does not respond")
-    assert second["content"] == "Resolved: Node lost is down"
+    assert second["message"].startswith("Resolved: Node lost is down\nSwarm ")
     assert [each["status"] for body in (first, second) for each in body["problems"]] == ["new", "resolved"]
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.dashboard.jobs import job_problem
 from swarmlet.dashboard.problems import (
     CRITICAL,
     WARNING,
@@ -38,7 +39,11 @@ def a_row(service: pb.Service, state: str, *, error: str = "", ago: float = 1, *
 
 def judged(service: pb.Service, *tasks: dict[str, Any]) -> tuple[str, str, str] | None:
     row = service_row(service)
-    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+    health = health_of(row, tasks, NOW_SECONDS)
+    if row["iteration"] is None:
+        found = service_problem(row, health, NOW_SECONDS)
+    else:
+        found = job_problem(row, health, tasks, NOW_SECONDS)
     return None if found is None else (found.severity, found.title, found.reason)
 
 
@@ -105,7 +110,7 @@ def test_a_paused_update_is_named_with_what_failed() -> None:
     assert judged(service, *tasks) == (
         WARNING,
         "The update of web is paused, 1 of 1 running",
-        "update paused due to failure or early termination of task x\nexit 1",
+        "Image: image:1\nupdate paused due to failure or early termination of task x\nexit 1",
     )
 
 

@@ -324,7 +324,9 @@ def test_failure_action_rollback_puts_the_previous_revision_back() -> None:
         cluster.run(120, until=lambda: update_state(cluster) == pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 
         assert cluster.images() == ["image:1"] * 6
-        assert cluster.service().update_status.message == "rollback completed"
+        status = cluster.service().update_status
+        assert (status.message, status.failed_image) == ("rollback completed", "crash")
+        assert status.failure.startswith("web.1: ")
 
 
 def test_a_rollback_ends_also_where_the_old_task_was_never_stopped() -> None:

@@ -1,0 +1,74 @@
+"""Remembers when this manager last knew of a leader, so that a new leader can report the time without one.
+
+The time is a file's modification time, which survives a restart. The new leader's own is enough: had it been
+away while the others led, they would have recorded that, and with an outdated log it would not be elected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from swarmlet.control.quorum_errors import CERTAIN_SECONDS
+from swarmlet.dashboard.notify.notifier import Outage
+from swarmlet.raft.node import RaftNode
+from swarmlet.store.store import Store
+
+INTERVAL_SECONDS: Final = 2.0
+OUTAGE_MIN: Final = timedelta(seconds=CERTAIN_SECONDS)
+"""Anything shorter is an election."""
+
+
+async def record_outages(
+    path: Path, raft: RaftNode, store: Store, now: Callable[[], datetime], outages: deque[Outage]
+) -> None:
+    """Adds to `outages` each one that ends with this manager's election, while notifications are on."""
+    seen_at = await asyncio.to_thread(_load, path)
+    seen_term, changes = None, 0
+    while True:
+        cluster = store.view.cluster()
+        if cluster is not None and _has_leader(raft):
+            at, is_wanted = now(), bool(cluster.notifications.url)
+            is_gap = seen_at is not None and at - seen_at >= OUTAGE_MIN
+            if is_gap and raft.term == seen_term:
+                # The clock was set, or this process was suspended and its leader may be gone by now.
+                await asyncio.sleep(INTERVAL_SECONDS)
+                if not _has_leader(raft) or raft.term != seen_term:
+                    continue
+                at = now()
+            elif seen_at is not None and is_gap and is_wanted and raft.is_leader:
+                outages.append(Outage(seen_at, at))
+            seen_at, seen_term = at, raft.term
+            await asyncio.to_thread(_save, path, at if is_wanted else None)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(INTERVAL_SECONDS):
+                changes = await raft.leadership(changes)
+
+
+def _has_leader(raft: RaftNode) -> bool:
+    """Whether one is known. This manager counts only once it has committed an entry of its term."""
+    leader = raft.leader
+    return raft.is_leader or (leader is not None and leader.node_id != raft.node_id)
+
+
+def _load(path: Path) -> datetime | None:
+    try:
+        return datetime.fromtimestamp(path.stat().st_mtime, UTC)
+    except OSError:
+        return None
+
+
+def _save(path: Path, at: datetime | None) -> None:
+    """Sets the file's time, or removes it. A disk that fails is reported by Raft, so errors are ignored."""
+    with suppress(OSError):
+        if at is None:
+            path.unlink()
+        else:
+            path.touch(0o600)
+            os.utime(path, (at.timestamp(), at.timestamp()))

@@ -1,0 +1,81 @@
+"""A new leader knows for how long there was none."""
+
+import asyncio
+from collections import deque
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.node import leader_contact
+from swarmlet.util.task_set import cancel
+from tests.builders import NOW, a_cluster, make_store
+
+SECOND = timedelta(seconds=1)
+
+
+@pytest.fixture
+def outages_in(tmp_path, monkeypatch):
+    """Runs a manager through states (second, leader, term); the file is kept from one call to the next."""
+    monkeypatch.setattr(leader_contact, "INTERVAL_SECONDS", 0)
+    cluster = a_cluster()
+    cluster.notifications.url = "https://example.test/"
+
+    async def run(*states):
+        raft, remaining, ended, outages = (
+            SimpleNamespace(node_id="self"),
+            list(states),
+            asyncio.Event(),
+            deque(),
+        )
+
+        def advance():
+            raft.second, leader, raft.term = remaining.pop(0)
+            raft.leader = leader and pb.RaftMember(node_id="self" if leader == "elected" else leader)
+            raft.is_leader = leader == "self"
+
+        async def leadership(seen):
+            if not remaining:
+                ended.set()
+                await asyncio.Future()
+            advance()
+            return seen
+
+        raft.leadership = leadership
+        advance()
+        recording = leader_contact.record_outages(
+            tmp_path / "contact", raft, make_store(cluster), lambda: NOW + raft.second * SECOND, outages
+        )
+        task = asyncio.create_task(recording)
+        await ended.wait()
+        await cancel(task)
+        return [((start - NOW) / SECOND, (end - NOW) / SECOND) for start, end in outages]
+
+    return run
+
+
+async def test_an_election_is_no_outage_and_a_longer_time_is(outages_in):
+    states = [
+        (0, "other", 1),
+        (1, None, 1),
+        (3, "self", 2),
+        (5, None, 2),
+        (59, "elected", 3),
+        (60, "self", 3),
+    ]
+
+    assert await outages_in(*states) == [(3, 60)]
+
+
+async def test_the_start_of_an_outage_survives_a_restart(outages_in):
+    assert await outages_in((0, "other", 1), (2, "other", 1)) == []
+    assert await outages_in((500, None, 1), (501, "self", 2)) == [(2, 501)]
+
+
+async def test_a_manager_that_was_away_while_others_led_reports_nothing(outages_in):
+    assert await outages_in((0, "other", 1), (1, None, 1), (500, "other", 1), (501, "self", 2)) == []
+
+
+async def test_a_clock_that_is_set_forward_is_no_outage(outages_in):
+    assert await outages_in((0, "self", 1), (3600, "self", 1), (3602, "self", 1)) == []
