@@ -205,6 +205,36 @@ tests:
                 The daemon puts the kernel's fdb right again and again. Look for another
                 program that manages interfaces or firewall rules there.
 
+  - name: a backup fails, and another is overdue
+    interval: 1m
+    input_series:
+      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="service", service="db"}
+        values: 1x10
+      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="service", service="db"}
+        values: 0x10
+      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="state"}
+        values: 0x10
+      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="state"}
+        values: 1x10
+      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="check"}
+        values: 0x10
+      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="check"}
+        values: 0x10
+    alert_rule_test:
+      - alertname: SwarmletBackupFailing
+        eval_time: 4m
+      - alertname: SwarmletBackupFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: swarmlet, kind: service, service: db}
+            exp_annotations:
+              summary: The backup job db has failed or is overdue
+              description: '"swarmlet backup ls" shows why.'
+          - exp_labels: {severity: critical, job: swarmlet, kind: state}
+            exp_annotations:
+              summary: The backup job state has failed or is overdue
+              description: '"swarmlet backup ls" shows why.'
+
   - name: a daemon is gone
     interval: 1m
     input_series:

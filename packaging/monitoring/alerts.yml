@@ -108,6 +108,15 @@ groups:
             The daemon puts the kernel's {{ $labels.kind }} right again and again. Look for another
             program that manages interfaces or firewall rules there.
 
+      - alert: SwarmletBackupFailing
+        expr: max by (job, kind, service) (swarmlet_backup_failing + swarmlet_backup_overdue) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The backup job {{ or $labels.service $labels.kind }} has failed or is overdue
+          description: '"swarmlet backup ls" shows why.'
+
       - alert: SwarmletDaemonDown
         expr: up{job=~"swarmlet.*"} == 0
         for: 2m

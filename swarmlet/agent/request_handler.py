@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
+from swarmlet.agent.dump import pipe_dump
 from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.stats import measured
 from swarmlet.agent.taskmachine import TaskMachine
@@ -68,7 +69,9 @@ class RequestHandler:
 
     async def _serve(self, work: _Work) -> None:
         async def take(message: pb.ExecInput) -> None:
-            if work.execution is not None:
+            if work.execution is not None and message.HasField("pipe_from"):
+                await pipe_dump(self._worker, message.pipe_from, work.execution)
+            elif work.execution is not None:
                 await _give(work.execution, message)
             elif work.call.HasField("volume"):
                 await work.inputs.put(message)

@@ -11,6 +11,9 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 _COMMAND_GROUPS = {
+    "backup": Lazy(
+        "swarmlet.cli.commands.backup", "backup", "Manage the backups of services and of the swarm's state"
+    ),
     "certificate": Lazy(
         "swarmlet.cli.commands.certificate", "certificate", "Manage the certificates of routes"
     ),

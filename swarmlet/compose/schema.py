@@ -199,6 +199,18 @@ EXTRAS = Record(
             required=("min", "max", "cpu"),
             api="Autoscale",
         ),
+        "backup": Record(
+            {
+                "cron": Text(api="Cron"),
+                "timezone": Text(api="TimeZone"),
+                "command": Text(api="Command"),
+                "restore_command": Text(api="RestoreCommand"),
+                "stop": Flag(api="Stop"),
+                "timeout": Duration(api="Timeout"),
+            },
+            required=("cron",),
+            api="Backup",
+        ),
         **SCHEDULE.fields,
         "follow_image": Duration(api="FollowImage"),
         "update_canary": Count(api="CanaryTasks"),

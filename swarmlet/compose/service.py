@@ -71,6 +71,7 @@ class ServiceConverter:
                 "Networks": self._networks(),
             },
             "Mode": self._mode(),
+            "Backup": self._extras.get("Backup"),
             "FollowImage": self._extras.get("FollowImage"),
             "UpdateConfig": deploy.get("UpdateConfig"),
             "RollbackConfig": deploy.get("RollbackConfig"),

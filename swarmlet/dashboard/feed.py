@@ -45,7 +45,7 @@ EVENTS_AT_ONCE: Final = 300
 """Events handled before other work gets a turn on the event loop: some 10 ms."""
 PACKED_FROM_BYTES: Final = 16 * 1024
 
-_KINDS = tuple(ROWS)
+_KINDS = (*ROWS, "cluster")
 _STALE = CallOptions(may_be_stale=True)
 
 log = structlog.get_logger(__name__)

@@ -115,6 +115,16 @@ def service_row(service: pb.Service) -> Row:
         "follows": followed_tag(spec),
         "canaryWaits": bool(spec.canary.wait_ns),
         "autoscale": service.autoscale_status.message,
+        "backup": _backup(service) if spec.HasField("backup") else None,
+    }
+
+
+def _backup(service: pb.Service) -> Row:
+    status = service.backup_status
+    return {
+        "at": seconds(status.last_success),
+        "volumes": list(status.volumes),
+        "hasFailed": bool(status.error),
     }
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.dashboard import problems
+from swarmlet.dashboard.backups import BackupProblems
 from swarmlet.dashboard.closed_ports import with_closed_ports
 from swarmlet.dashboard.images import image_problems
 from swarmlet.dashboard.jobs import job_problem
@@ -38,6 +39,7 @@ class ViewModel:
         self._changed: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
+        self._backups = BackupProblems()
         self._problems = "[]"
         self.problems: list[Problem] = []
         """As of the last `changes`."""
@@ -49,6 +51,7 @@ class ViewModel:
     def apply(self, events: Iterable[pb.WatchEvent]) -> None:
         for event in events:
             kind = str(event.object.WhichOneof("object"))
+            self._backups.apply(event)
             if kind not in ROWS:
                 continue
             value = getattr(event.object, kind)
@@ -180,6 +183,7 @@ class ViewModel:
                 *disks,
                 *volumes,
                 *image_problems(services, self._rows["followed_tag"].values()),
+                *self._backups.problems(now),
                 *filter(None, certificates),
                 *self._service_problems.values(),
             ]

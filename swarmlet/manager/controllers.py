@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.manager.allocator.allocator import Allocator
+from swarmlet.manager.backups.schedule import BackupSchedules
 from swarmlet.manager.features import feature_level
 from swarmlet.manager.orchestrator.autoscale import Autoscaler
 from swarmlet.manager.orchestrator.jobs import JOBS
@@ -35,5 +36,6 @@ def all_controllers(usage: UsageCache) -> list[Controller]:
         OVERLAY_KEYS,
         RouterController(),
         SecretGarbageCollector(),
+        BackupSchedules(),
         feature_level(),
     ]

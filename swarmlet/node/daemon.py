@@ -421,7 +421,14 @@ class Daemon:
         swarm, manager = self._managing()
         from swarmlet.node.backup.recovery import backup
 
-        return backup(manager, cluster_id=swarm.identity.cluster_id, author=author, now=self._now)
+        return backup(
+            manager.control,
+            manager.store,
+            manager.raft,
+            cluster_id=swarm.identity.cluster_id,
+            author=author,
+            now=self._now,
+        )
 
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse:
         """Creates a swarm from a backup, with this node as its only manager."""

@@ -38,6 +38,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.dashboard.notify.notifier import Outage, keep_notifying
 from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.manager.backups.runner import BackupRunner
 from swarmlet.manager.certificates.issuer import keep_certificates, real_outside
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
@@ -56,6 +57,8 @@ from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_marks import reconcile_marks
 from swarmlet.manager.volume_mover import keep_moving
+from swarmlet.node.backup import file_format
+from swarmlet.node.backup.state import current_state
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.leader_contact import record_outages
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
@@ -425,6 +428,11 @@ class Manager:
         finally:
             await cancel(leading)
 
+    async def _sealed_state(self, passphrase: str) -> bytes:
+        """The file of `system backup`."""
+        header, state = await current_state(self.store, self.raft, self._now())
+        return await asyncio.to_thread(file_format.encode, header, state, passphrase, is_memory_scarce=True)
+
     async def _lead(self) -> None:
         store, now = self.store, self._now
         self.controllers = [
@@ -440,6 +448,7 @@ class Manager:
             "notifications": lambda: keep_notifying(self._control, now, self._outages),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),
+            "backups": BackupRunner(store, self._control.restic, self._sealed_state, now).run,
             "one-off-tasks": self._control.runs.remove_abandoned,
         }
         try:

@@ -32,10 +32,10 @@ def programs() -> Path:
     return found[-1].parent
 
 
-def write_image(file: Path) -> None:
+def write_image(file: Path, clients=()) -> None:
     """A root file system with busybox; `/start` runs the server as user 70, with its data below /data."""
     binaries = programs()
-    server = [binaries / "postgres", binaries / "initdb", binaries / "psql"]
+    server = [binaries / "postgres", *(binaries / name for name in ("initdb", "psql", *clients))]
     linked = set(re.findall(r"(/\S+) \(0x", subprocess.check_output(["ldd", *server], text=True)))
     modules = [binaries.parent / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
     with (

@@ -110,7 +110,7 @@ class Garage(_Server):
     def __enter__(self):
         self.start()
         try:
-            node = self.garage("node", "id", "-q").partition("@")[0]
+            node = self.garage("node", "id", "-q").strip().partition("@")[0]
             self.garage("layout", "assign", "-z", "test", "-c", "10G", node)
             self.garage("layout", "apply", "--version", "1")
             self.garage("bucket", "create", "backups")

@@ -32,6 +32,19 @@ class BackupJob(NamedTuple):
     def title(self) -> str:
         return f"backup of {self.service}" if self.service else _TITLES[self.key]
 
+    def state(self, now: datetime) -> str:
+        """One of "running", "failed", "overdue", "queued", "ok" and, before the first run, "scheduled"."""
+        status = self.status
+        if status.HasField("started_at"):
+            return "running"
+        if status.error:
+            return "failed"
+        if self.is_overdue(now):
+            return "overdue"
+        if status.HasField("queued_at"):
+            return "queued"
+        return "ok" if status.runs else "scheduled"
+
     def is_overdue(self, now: datetime) -> bool:
         """Whether a scheduled run should have succeeded by now. One that is running has a timeout."""
         if not self.status.HasField("due_at") or self.status.HasField("started_at"):

@@ -6,6 +6,10 @@ from collections.abc import Mapping
 from typing import Final
 
 EXAMPLES: Final[Mapping[str, str]] = {
+    "backup": "ls",
+    "backup check": "",
+    "backup ls": "shop_db",
+    "backup now": "shop_db",
     "certificate": "ls",
     "certificate add": "fullchain.pem privkey.pem",
     "certificate inspect": "--format '{{.Issued.Issuer}}' shop.example.com",

@@ -63,6 +63,7 @@ def pretty_service(service: pb.Service) -> str:
         *_schedule(service, at),
         *_autoscale(service, at),
         *_follow_image(service, at),
+        *_backup(service, at),
         *_update_status(service.update_status, at),
         *_placement(spec.task_template.placement),
         *_restart(spec.task_template.restart_policy),
@@ -153,6 +154,23 @@ def _follow_image(service: pb.Service, now: datetime) -> Iterator[str]:
         yield f" Last check:\t{ago(status.checked_at, now)}"
         yield f" Next check:\t{status.next_check_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
     yield f" Message:\t{status.message}"
+
+
+def _backup(service: pb.Service, now: datetime) -> Iterator[str]:
+    if not service.spec.HasField("backup"):
+        return
+    policy, status = service.spec.backup, service.backup_status
+    yield "Backup:"
+    yield f" Schedule:\t{policy.cron} ({policy.time_zone or 'UTC'})"
+    fields = {
+        " Command:\t": policy.command,
+        " Restore:\t": policy.restore_command,
+        " Stop:\t\t": "true" if policy.stop else "",
+        " Timeout:\t": format_duration(policy.timeout_ns) if policy.timeout_ns else "",
+        " Last success:\t": ago(status.last_success, now) if status.HasField("last_success") else "never",
+        " Error:\t\t": status.error,
+    }
+    yield from (title + value for title, value in fields.items() if value)
 
 
 def _update_status(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:

@@ -8,7 +8,7 @@ function copies() {
   const found = new Map();
   const copy = (name, node, hostname) => {
     const id = `${node}/${name}`;
-    if (!found.has(id)) found.set(id, { id, name, node, hostname, users: new Set() });
+    if (!found.has(id)) found.set(id, { id, name, node, hostname, users: new Set(), backups: [] });
     return found.get(id);
   };
   for (const node of all("node").values()) {
@@ -34,6 +34,17 @@ function copies() {
       for (const node of nodes) found.get(`${node}/${name}`)?.users.add(service);
     }
   }
+  const backups = new Map();
+  for (const service of all("service").values()) {
+    for (const name of service.backup ? new Set([...service.volumes, ...service.backup.volumes]) : []) {
+      const at = service.backup.volumes.includes(name) ? service.backup.at : 0;
+      backups.set(name, [...(backups.get(name) ?? []), { ...service.backup, at }]);
+    }
+  }
+  // Of several copies, backups read those that are claimed or in use.
+  const isCurrent = (row) => row.claim || row.users.size > 0;
+  const withCurrent = new Set([...found.values()].filter(isCurrent).map((row) => row.name));
+  for (const row of found.values()) if (isCurrent(row) || !withCurrent.has(row.name)) row.backups = backups.get(row.name) ?? [];
   return [...found.values()].sort((a, b) => byName(a, b) || a.hostname.localeCompare(b.hostname));
 }
 
@@ -71,6 +82,15 @@ function Copy({ row }) {
   return row.current ? "current" : html`<span class="quiet">–</span>`;
 }
 
+/** The newest backup among those of the services that have saved the volume, or are to. */
+function Backup({ row }) {
+  const backups = [...row.backups].sort((a, b) => b.at - a.at);
+  if (backups.length === 0) return html`<span class="quiet">none</span>`;
+  const { at, hasFailed } = backups[0];
+  return html`<${State} is=${hasFailed ? "bad" : at ? "ok" : "wait"}>
+    ${at ? html`<${Ago} at=${at} />` : "not yet"}${hasFailed && ", the last attempt failed"}<//>`;
+}
+
 const STEPS = { stopping: "stopping its tasks", copying: "copying", verifying: "verifying the copy" };
 
 function move({ claim }) {
@@ -88,6 +108,7 @@ function VolumeTable({ rows, without, empty }) {
     ["Used by", (row) => html`<${Services} rows=${[...row.users]} />`, "wide"],
     ["Claim", (row) => html`<${Claim} row=${row} />`],
     ["Copy", (row) => html`<${Copy} row=${row} />`],
+    ["Last backup", (row) => html`<${Backup} row=${row} />`],
     ["Size", size, "n"],
   ];
   return html`<${Table} label="Volumes" rows=${rows} empty=${empty} below=${move} columns=${columns.filter(([title]) => title !== without)} />

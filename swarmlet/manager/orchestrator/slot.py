@@ -13,6 +13,7 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.backups.jobs import stopped_until
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.revision import Revision, is_held_back, is_unseen
@@ -57,6 +58,9 @@ def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
 def _let_run_when_due(
     s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan
 ) -> None:
+    if (backup_deadline := stopped_until(s.service, s.now)) is not None:
+        plan.requeue_at(backup_deadline)
+        return
     if not restart.start_is_due(task, s.now):
         plan.requeue_at(time_of(task.start_after))
         return
@@ -166,6 +170,7 @@ def replace(
     is_canary: bool = False,
     stop_old: bool = True,
     waits_for: str = "",
+    node_id: str = "",
     like: pb.Task | None = None,
 ) -> None:
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
@@ -173,7 +178,7 @@ def replace(
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
     the moment; so it has while a gate holds that one back, unless it `is_canary`. `waits_for` is the id of
     the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose revision
-    it gets instead.
+    it gets instead, and `node_id` the node that it must run on.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -199,7 +204,7 @@ def replace(
         tx,
         service,
         slot=old.slot,
-        node_id=old.node_id if s.is_global else "",
+        node_id=old.node_id if s.is_global else node_id,
         has_to_wait=start_after is not None or any(map(is_occupying, slot)),
         start_after=start_after,
         restarts=restarts,

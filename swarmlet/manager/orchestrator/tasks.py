@@ -13,6 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.backups.jobs import stopped_until
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.routes.router import availability_for
@@ -160,6 +161,7 @@ def new_task(
     )
     if run is not None:
         task.job_iteration.index = run
+    has_to_wait = has_to_wait or stopped_until(service, now) is not None
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else _aim_of(task)
     task.status.state = pb.TASK_STATE_NEW
     task.status.message = "created"

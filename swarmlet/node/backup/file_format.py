@@ -5,7 +5,7 @@ state as the store encodes it, either plain or encrypted with AES-256-GCM. The k
 passphrase with scrypt, or is the swarm's unlock key; magic and header are authenticated too. The checksum
 detects damage before the user is asked for a passphrase.
 
-Used by the command line, where the passphrase is; the daemon never sees it.
+Used by the command line, and by the leader for scheduled backups.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
@@ -30,6 +29,8 @@ SCRYPT_N = 1 << 16
 """Each guess at the passphrase costs 64 MiB and some tenths of a second."""
 SCRYPT_R = 8
 SCRYPT_P = 1
+SCRYPT_LANES = 8
+"""A daemon divides the same work into so many parts, each of which needs 8 MiB."""
 SCRYPT_BYTES_MAX = 1 << 28
 """The most memory that opening a file may use, whatever its header says."""
 HEADER_BYTES_MAX = 1 << 16
@@ -81,7 +82,12 @@ class Sealed:
 
 
 def encode(
-    header: pb.BackupHeader, state: bytes, passphrase: str | None, *, unlock_key: bytes = b""
+    header: pb.BackupHeader,
+    state: bytes,
+    passphrase: str | None,
+    *,
+    unlock_key: bytes = b"",
+    is_memory_scarce: bool = False,
 ) -> bytes:
     """The file's content; unencrypted when neither a passphrase nor an unlock key (32 bytes) is given."""
     sealed_header = pb.BackupHeader()
@@ -93,11 +99,12 @@ def encode(
         sealed_header.encryption.nonce = os.urandom(_NONCE_BYTES)
         sealed_header.encryption.by_unlock_key = True
     elif passphrase is not None:
+        lanes = SCRYPT_LANES if is_memory_scarce else 1
         sealed_header.encryption.salt = os.urandom(_SALT_BYTES)
         sealed_header.encryption.nonce = os.urandom(_NONCE_BYTES)
-        sealed_header.encryption.scrypt_n = SCRYPT_N
+        sealed_header.encryption.scrypt_n = SCRYPT_N // lanes
         sealed_header.encryption.scrypt_r = SCRYPT_R
-        sealed_header.encryption.scrypt_p = SCRYPT_P
+        sealed_header.encryption.scrypt_p = SCRYPT_P * lanes
     encoded = sealed_header.SerializeToString()
     before = MAGIC + _LENGTH.pack(len(encoded)) + encoded
     if sealed_header.HasField("encryption"):
@@ -142,13 +149,16 @@ def restore_requests(first: pb.RestoreRequest, state: bytes) -> Iterator[pb.Rest
 
 
 def _key(passphrase: str, encryption: pb.BackupEncryption) -> bytes:
-    return Scrypt(
+    # Unlike cryptography's, this one lets other threads run meanwhile.
+    return hashlib.scrypt(
+        passphrase.encode(errors="surrogateescape"),
         salt=encryption.salt,
-        length=_KEY_BYTES,
+        dklen=_KEY_BYTES,
         n=encryption.scrypt_n,
         r=encryption.scrypt_r,
         p=encryption.scrypt_p,
-    ).derive(passphrase.encode(errors="surrogateescape"))
+        maxmem=4 * SCRYPT_BYTES_MAX,
+    )
 
 
 def _check_encryption(encryption: pb.BackupEncryption, payload_bytes: int, source: str) -> None:

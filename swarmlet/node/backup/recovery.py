@@ -9,7 +9,6 @@ in a thread, since they block. Changes are durable on return.
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from datetime import datetime
@@ -17,19 +16,19 @@ from pathlib import Path
 
 import structlog
 
-from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.ca.keyring import KeyRing
 from swarmlet.control.bootstrap import alone_transaction
+from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.interface import CallOptions
-from swarmlet.node.manager import Manager
+from swarmlet.node.backup.state import BACKUP_FORMAT, current_state
 from swarmlet.raft.directory import RaftFiles
+from swarmlet.raft.node import RaftNode
 from swarmlet.raft.recovery import found_group, replay, reset_members
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.store.store import Store
 
-BACKUP_FORMAT = 1
 AGREE_SECONDS = 5.0
 CHUNK_BYTES = 1 << 20
 STATE_BYTES_MAX = 2 << 30
@@ -129,14 +128,20 @@ def found_from_backup(
 
 
 async def backup(
-    manager: Manager, *, cluster_id: str, author: pb.Author, now: Callable[[], datetime]
+    control: ForwardingControl,
+    store: Store,
+    raft: RaftNode,
+    *,
+    cluster_id: str,
+    author: pb.Author,
+    now: Callable[[], datetime],
 ) -> AsyncGenerator[pb.BackupResponse, None]:
     """Everything that was committed before the call, as of one raft index.
 
     It is recorded for `author` first. Without a leader: this manager's own state, unrecorded, with a warning.
     """
     warnings = []
-    control = manager.control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS, author=author))
+    control = control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS, author=author))
     try:
         await control.be_current()
     except SwarmletError as error:

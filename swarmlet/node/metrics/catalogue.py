@@ -230,6 +230,23 @@ ROUTE_CERTIFICATE_EXPIRY = _gauge(
 ROUTE_CERTIFICATE_FAILING = _gauge(
     "route_certificate_failing", Scope.LEADER, "1 while it cannot be issued or renewed.", "name"
 )
+BACKUP_FAILING = _gauge(
+    "backup_failing",
+    Scope.LEADER,
+    "1 while the last run of a backup job has failed. Its kind is service, state, prune or check.",
+    "kind",
+    "service",
+)
+BACKUP_OVERDUE = _gauge(
+    "backup_overdue", Scope.LEADER, "1 if it has not succeeded an hour after it was due.", "kind", "service"
+)
+BACKUP_SUCCESS = _gauge(
+    "backup_last_success_timestamp_seconds",
+    Scope.LEADER,
+    "When its last successful run began.",
+    "kind",
+    "service",
+)
 SERVICE_UPDATE = _gauge(
     "service_update_state",
     Scope.LEADER,

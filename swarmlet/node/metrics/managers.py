@@ -7,6 +7,7 @@ import time
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
+from swarmlet.api.backups.jobs import backup_jobs
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_desired, is_desired_up
 from swarmlet.ca.certificate_state import state_of
@@ -82,6 +83,7 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
         samples.tell(c.NODE_UP, is_up, node.id, node.description.hostname)
     _collect_pending(samples, view)
     await _collect_certificates(samples, view)
+    await _collect_backups(samples, view)
     pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
     for service in view.services:
         status, name = service_status(view, service), service.spec.name
@@ -109,6 +111,16 @@ async def _collect_certificates(samples: Samples, view: Tables) -> None:
         samples.tell(c.ROUTE_CERTIFICATE_FAILING, bool(state.error), name)
         if certificate.HasField("issued"):
             samples.tell(c.ROUTE_CERTIFICATE_EXPIRY, certificate.issued.not_after.seconds, name)
+
+
+async def _collect_backups(samples: Samples, view: Tables) -> None:
+    now = datetime.now(UTC)
+    async for job in in_turns(list(backup_jobs(view.cluster(), view.services))):
+        labels = ("service" if job.service else job.key, job.service)
+        samples.tell(c.BACKUP_FAILING, bool(job.status.error), *labels)
+        samples.tell(c.BACKUP_OVERDUE, job.is_overdue(now), *labels)
+        if job.status.HasField("last_success"):
+            samples.tell(c.BACKUP_SUCCESS, job.status.last_success.seconds, *labels)
 
 
 def _collect_pending(samples: Samples, view: Tables) -> None:

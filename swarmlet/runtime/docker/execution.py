@@ -26,6 +26,7 @@ from swarmlet.runtime.docker.containers import Container
 _CHUNK_BYTES = 32 << 10
 _HEADER_BYTES = 8
 _STDERR = 2
+_POLL_SECONDS = 0.05
 
 log = structlog.get_logger(__name__)
 
@@ -98,7 +99,10 @@ class Command(Attachment):
     """A command in a container, which ends with the connection."""
 
     async def exit_code(self) -> int:
-        return int((await self._inspect())["ExitCode"] or 0)
+        # Its streams may end before it does, and then it has no exit code yet.
+        while (state := await self._inspect())["Running"]:  # noqa: ASYNC110 - the engine has no call that waits
+            await asyncio.sleep(_POLL_SECONDS)
+        return int(state["ExitCode"] or 0)
 
     async def close(self) -> None:
         """Also kills the command, which the engine would let run on without a connection."""

@@ -135,6 +135,15 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
         "autoscale",
         "Adjust the number of tasks to their CPU use (min=2,max=10,cpu=70 or off) (default off)",
     ),
+    ("--backup-command", "string", "Shell command whose output is backed up instead of the volumes"),
+    ("--backup-cron", "string", 'When the data is backed up, as in a crontab ("0 3 * * *"), or "off"'),
+    ("--backup-restore-command", "string", "Shell command that reads the output of --backup-command"),
+    (
+        "--backup-timeout",
+        "duration",
+        f"Time limit of a backup {_ANY_UNIT} (0s for 6h, or 1h with --backup-stop)",
+    ),
+    ("--backup-timezone", "string", 'Time zone of --backup-cron (default "UTC")'),
     ("--credential-spec", "credential-spec", "Credential spec (Windows only, refused)"),
     ("--cron", "string", 'When a job runs, as in a crontab ("*/5 * * * *")'),
     (
@@ -270,6 +279,7 @@ _OF_NEW_SERVICES: tuple[tuple[str, str, str], ...] = (
 )
 _SWITCHES: tuple[tuple[str, str], ...] = (
     ("-d --detach", "Exit immediately instead of waiting for the service to converge"),
+    ("--backup-stop", "Stop the service while its volumes are backed up"),
     ("--init", "Use an init inside each service container to forward signals and reap processes"),
     ("--no-healthcheck", "Disable any container-specified HEALTHCHECK"),
     ("--no-resolve-image", "Do not query the registry to resolve image digest and supported platforms"),

@@ -68,6 +68,13 @@ _ROLLOUT = {
     "max_failure_ratio": "max_failure_ratio",
     "order": "order",
 }
+_BACKUP = {
+    "backup_timezone": "time_zone",
+    "backup_command": "command",
+    "backup_restore_command": "restore_command",
+    "backup_stop": "stop",
+    "backup_timeout": "timeout_ns",
+}
 _SCHEDULE = {
     "cron": "cron",
     "cron_timezone": "time_zone",
@@ -88,6 +95,7 @@ def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
     spec.endpoint_spec.routes.extend(given["route"])
     set_rollouts(spec, given)
     set_given(spec, given, SERVICE)
+    set_backup(spec, given)
     task = spec.task_template
     _fill_container(task.container_spec, given, image, args)
     set_resources(task.resources, given)
@@ -278,6 +286,17 @@ def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
         if not spec.pre_start.steps:
             spec.ClearField("pre_start")
     set_given(spec.pre_start, given, {"pre_start_timeout": "timeout_ns"})
+
+
+def set_backup(spec: pb.ServiceSpec, given: Given) -> None:
+    if given["backup_cron"] == "":
+        # Most likely a variable that is not set.
+        raise CliError('--backup-cron needs a schedule, or "off"')
+    if given["backup_cron"] == "off":
+        spec.ClearField("backup")
+    else:
+        set_given(spec.backup, given, {"backup_cron": "cron"})
+    set_given(spec.backup, given, _BACKUP)
 
 
 def set_log_driver(task: pb.TaskSpec, given: Given) -> None:

@@ -24,6 +24,7 @@ from swarmlet.cli.commands.service.spec import (
     Given,
     key_values,
     set_autoscale,
+    set_backup,
     set_health,
     set_log_driver,
     set_resources,
@@ -62,6 +63,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     _update_mode(spec.mode, given)
     set_rollouts(spec, given)
     set_given(spec, given, SERVICE)
+    set_backup(spec, given)
     set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
     if given["publish_add"] or given["publish_rm"]:
         _update_ports(spec.endpoint_spec, given, assigned_ports)

@@ -11,6 +11,7 @@ import click
 
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli import pb
+from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
 from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
@@ -269,6 +270,7 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 
 @swarm.command("update")
 @acme_flags
+@backup_flags
 @click.option(
     "--allow",
     metavar="list",
@@ -348,6 +350,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
         set_given(spec.image_cleanup, given, percents)
         _set_router(spec, given)
+        set_backup_config(spec, given)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
         for name, value in acme.items():
@@ -358,8 +361,14 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     cluster = client.update(pb.Cluster, None, edit, notify_url=url).cluster
     if url and not cluster.HasField("notifications"):
         raise CliError(f"--notify was not set: {TOO_OLD}")
+    if cluster.spec.backup.repository and not cluster.HasField("backups"):
+        raise CliError(f"backups were not set up: {TOO_OLD}")
     key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
     click.echo("Swarm updated.")
+    if given["backup_to"] not in (None, "off"):
+        click.echo(
+            'Test the repository with "swarmlet backup now", and keep the secret outside of the swarm too.'
+        )
     if key:
         click.echo(how_to_unlock(key))
 

@@ -1,0 +1,48 @@
+"""Pipes the output of a service's backup command into restic, within the node. See `ExecInput.pipe_from`."""
+
+from __future__ import annotations
+
+from swarmlet.agent.worker import Worker
+from swarmlet.api import pb
+from swarmlet.api.backups import frames
+from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime.base import Execution, TaskFailed
+from swarmlet.util.task_set import to_the_end
+
+ERROR_BYTES_MAX = 300
+
+
+async def pipe_dump(worker: Worker, source: pb.ExecCall, restic: Execution) -> None:
+    """Writes frames to restic; the last one says whether the command has succeeded."""
+    try:
+        machine = worker.machine(source.task_id)
+        if machine is None:
+            raise TaskFailed("its task is not on the node any more")
+        command = await machine.controller.execute(source.spec)
+        try:
+            await restic.write(await _copy(command, restic))
+        finally:
+            await to_the_end(command.close())
+    except (SwarmletError, TaskFailed) as error:
+        await restic.write(frames.failure(f"the backup command could not run: {error}"))
+
+
+async def _copy(command: Execution, restic: Execution) -> bytes:
+    """Returns the last frame."""
+    pending, errors, is_empty = bytearray(), b"", True
+    while (output := await command.read()) is not None:
+        stream, data = output
+        if stream == pb.LOG_STREAM_STDERR:
+            errors = (errors + data)[-ERROR_BYTES_MAX:]
+            continue
+        is_empty = False
+        pending += data
+        if len(pending) >= frames.FRAME_BYTES:
+            await restic.write(frames.frame(pending))
+            pending.clear()
+    if exit_code := await command.exit_code():
+        said = errors.decode(errors="replace").strip() or "it gave no reason"
+        return frames.failure(f"the backup command exited with status {exit_code}: {said}")
+    if is_empty:
+        return frames.failure("the backup command printed nothing: it must write the dump to its output")
+    return frames.frame(pending) + frames.END

@@ -1,0 +1,207 @@
+"""`swarmlet backup`: the backups of services and of the swarm's state; their flags of `swarm update`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Flag, Group
+from swarmlet.cli.framework.flags import format_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import set_given, warn
+from swarmlet.util.quantities import format_size
+
+if TYPE_CHECKING:
+    from swarmlet.api.backups.jobs import BackupJob
+    from swarmlet.cli.client import Client
+
+POLL_SECONDS = 0.2
+KEEP_MAX = 100_000
+_PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
+_JOB_HEADERS = {
+    "Name": "NAME",
+    "Method": "METHOD",
+    "Schedule": "SCHEDULE",
+    "LastSuccess": "LAST SUCCESS",
+    "Size": "SIZE",
+    "State": "STATE",
+    "Error": "ERROR",
+}
+_SNAPSHOT_HEADERS = {
+    "ID": "ID",
+    "Time": "TIME",
+    "Service": "SERVICE",
+    "Kind": "KIND",
+    "Volume": "VOLUME",
+    "Size": "SIZE",
+}
+
+
+@click.group("backup", cls=Group)
+def backup() -> None:
+    """Manage the backups of services and of the swarm's state
+
+    "swarm update --backup-to" sets the repository, and "service update --backup-cron" a service's schedule.
+    """
+
+
+@backup.command("ls", usage="[OPTIONS] [SERVICE]")
+@format_flag
+@BoolFlag.option("--snapshots", help="List all snapshots in the repository")
+@click.pass_obj
+def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snapshots: bool) -> None:
+    """List backups and their state, or a service's snapshots"""
+    from swarmlet.api.backups.jobs import backup_jobs
+    from swarmlet.api.wire import SCHEDULES_PAUSED
+
+    client = options.connect()
+    if args or snapshots:
+        request = pb.ListSnapshotsRequest(service="".join(args))
+        responses = client.stream(client.control.ListSnapshots, lambda: request)
+        rows = [_snapshot_row(each) for response in responses for each in response.snapshots]
+        write_rows(rows, _SNAPSHOT_HEADERS, template=template)
+        return
+    cluster = client.get(pb.Cluster)
+    services = {each.id: each for each in sorted(client.find(pb.Service), key=lambda each: each.spec.name)}
+    jobs = backup_jobs(cluster, services.values())
+    write_rows([_job_row(job, services.get(job.key)) for job in jobs], _JOB_HEADERS, template=template)
+    if not cluster.spec.backup.repository:
+        warn(['the swarm has no backups: see "swarmlet swarm update --backup-to"'], "Warning: ")
+    elif cluster.HasField("recovery"):
+        warn([SCHEDULES_PAUSED], "Warning: ")
+
+
+@backup.command("now", usage="[OPTIONS] [SERVICE...]")
+@BoolFlag.option("-d", "--detach", help="Exit at once instead of waiting for the result")
+@click.pass_obj
+def now(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
+    """Back up services now; without names all of them, and the swarm's state
+
+    Fails if a backup fails. Ctrl-C ends the waiting, not the backups.
+    """
+    _run(options.connect(), pb.StartBackupRequest(services=args), detach=detach)
+
+
+@backup.command("check")
+@BoolFlag.option("-d", "--detach", help="Exit at once instead of waiting for the result")
+@click.pass_obj
+def check(options: GlobalOptions, detach: bool) -> None:
+    """Check the repository's structure, and a random 5 % of its data"""
+    _run(options.connect(), pb.StartBackupRequest(check=True), detach=detach)
+
+
+def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> None:
+    """Queues the runs, and reports each as it ends. Raises CliError if one has failed."""
+    pending = dict(client.write(client.control.StartBackup, request).runs)
+    errors = []
+    while pending and not detach:
+        time.sleep(POLL_SECONDS)
+        for key, job in _jobs(client, pending).items():
+            status = job.status
+            if status.runs < pending[key] and (status.HasField("queued_at") or status.HasField("started_at")):
+                continue
+            del pending[key]
+            if status.error or not status.runs:
+                errors.append(f"{job.title} failed: {status.error or 'it was turned off meanwhile'}")
+            else:
+                size = f" ({format_size(status.size_bytes)})" if status.size_bytes else ""
+                click.echo(f"{job.title}: done{size}")
+    if errors:
+        raise CliError("\n".join(errors))
+
+
+def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
+    """The jobs with these keys, in the order in which they run."""
+    from swarmlet.api.backups.jobs import CLUSTER_JOBS, cluster_job, service_job
+
+    jobs = {key: service_job(client.get(pb.Service, key)) for key in keys if key not in CLUSTER_JOBS}
+    if own := [key for key in CLUSTER_JOBS if key in keys]:
+        cluster = client.get(pb.Cluster)
+        jobs.update((key, cluster_job(cluster, key)) for key in own)
+    return jobs
+
+
+def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
+    from swarmlet.cli.output.pretty import ago
+
+    status, at = job.status, datetime.now(UTC)
+    method = ""
+    if service is not None:
+        method = "command" if service.spec.backup.command else "stop" if service.spec.backup.stop else "live"
+    return {
+        "Name": job.service or f"({job.key})",
+        "Method": method,
+        "Schedule": f"{job.schedule.cron} {job.schedule.time_zone}".strip(),
+        "LastSuccess": ago(status.last_success, at) if status.HasField("last_success") else "never",
+        "Size": format_size(status.size_bytes) if status.size_bytes else "",
+        "State": job.state(at),
+        "Error": status.error,
+    }
+
+
+def _snapshot_row(snapshot: pb.BackupSnapshot) -> dict[str, str]:
+    notes = [f"replica {snapshot.replica}"] * (snapshot.replica > 1) + [snapshot.node] * bool(snapshot.node)
+    return {
+        "ID": snapshot.id[:8],
+        "Time": f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
+        "Service": snapshot.service,
+        "Kind": snapshot.kind,
+        "Volume": snapshot.volume + (f" ({', '.join(notes)})" if notes else ""),
+        "Size": format_size(snapshot.size_bytes),
+    }
+
+
+# ---- flags of `swarm update`
+
+
+def _parse_keep(text: str) -> dict[str, int]:
+    counts = {}
+    for entry in filter(None, text.split(",")):
+        period, _, count = entry.strip().partition("=")
+        if (
+            period not in _PERIODS
+            or not count.isdecimal()
+            or len(count) > 9
+            or not 0 < int(count) <= KEEP_MAX
+        ):
+            raise ValueError(f"expected PERIOD=COUNT, with one of {', '.join(_PERIODS)} and 1 to {KEEP_MAX}")
+        counts[period] = int(count)
+    return counts
+
+
+def backup_flags(command: Callable[..., Any]) -> Callable[..., Any]:
+    for flag in (
+        click.option(
+            "--backup-to", metavar="url", help='restic repository for backups (s3:, sftp:), or "off"'
+        ),
+        click.option("--backup-secret", help="Secret with the passwords and credentials of --backup-to"),
+        click.option(
+            "--backup-keep",
+            type=Flag("retention", _parse_keep),
+            help="Snapshots to keep of each backup (default last=3,daily=7,weekly=4,monthly=6)",
+        ),
+        click.option("--backup-image", help='Image of restic 0.18 or newer ("": the default)'),
+    ):
+        command = flag(command)
+    return command
+
+
+def set_backup_config(spec: pb.ClusterSpec, given: Mapping[str, Any]) -> None:
+    """Raises CliError."""
+    if given["backup_to"] == "":
+        # Most likely a variable that is not set.
+        raise CliError('--backup-to needs a URL, or "off"')
+    if given["backup_to"] == "off":
+        spec.ClearField("backup")
+    else:
+        set_given(spec.backup, given, {"backup_to": "repository"})
+    set_given(spec.backup, given, {"backup_secret": "secret", "backup_image": "image"})
+    if given["backup_keep"] is not None:
+        spec.backup.keep.CopyFrom(pb.BackupRetention(**given["backup_keep"]))

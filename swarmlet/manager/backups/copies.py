@@ -1,0 +1,75 @@
+"""Which volumes a service's backup reads, and on which nodes. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import datetime
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.api.volumes import VolumeKey, is_moving, volume_keys
+from swarmlet.store.one_off import one_off_task
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, claimed_keys, is_superseded
+
+
+class VolumeCopy(NamedTuple):
+    key: VolumeKey
+    node_id: str
+    """Empty if it is not known which node has the data."""
+    is_mounted: bool
+    """By a running task. A node reports a new volume only a little later."""
+    node_tag: str = ""
+    """The node's hostname, if the service uses copies of this key on several nodes."""
+
+
+def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCopy]:
+    """The copies that the service's tasks use; for a service without tasks, those of its first replica."""
+    tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
+    tasks = tasks or [one_off_task(view, service, pb.ONE_OFF_RUN, "", now)]
+    mounted: dict[tuple[VolumeKey, str], bool] = {}
+    for task in tasks:
+        for key in volume_keys(task, service.spec.task_template.placement):
+            place = key, _node_with(view, task, key)
+            mounted[place] = mounted.get(place, False) or (is_running(task) and task.node_id == place[1])
+    placed = Counter(key for key, node_id in mounted if node_id)
+    is_global = not tasks[0].slot
+    return [
+        VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_global or placed[key] > 1 else "")
+        for (key, node_id), is_mounted in sorted(mounted.items())
+        if node_id or not placed[key]
+    ]
+
+
+def check_readable(view: Tables, copy: VolumeCopy) -> None:
+    """Raises FailedPrecondition unless the node has the current data: engines create missing volumes."""
+    name, node = copy.key.name, view.nodes.get(copy.node_id)
+    claim = claim_of(view, copy.key)
+    if claim is not None and is_moving(claim):
+        raise FailedPrecondition(f"volume {name} is being moved or restored")
+    if node is None:
+        raise FailedPrecondition(
+            f'it is not clear which node has the volume {name}: see "swarmlet volume ls"'
+        )
+    hostname = view.hostname(node.id)
+    if node.status.state != pb.NODE_STATE_READY:
+        raise FailedPrecondition(f"{hostname}, which has the volume {name}, is down")
+    if node.description.engine.runtime != "docker":
+        raise FailedPrecondition(f"restic runs in a container, and {hostname} has no Docker Engine")
+    if is_superseded(view, name, node):
+        raise FailedPrecondition(f"the copy of the volume {name} on {hostname} is superseded")
+    if not copy.is_mounted and name not in node.description.volumes.names:
+        raise FailedPrecondition(f"{hostname} has no volume {name}")
+
+
+def _node_with(view: Tables, task: pb.Task, key: VolumeKey) -> str:
+    if key in claimed_keys(view, task) and (claim := claim_of(view, key)) is not None:
+        return claim.spec.node_id
+    if task.node_id:
+        return task.node_id
+    holders = [
+        node for node in view.nodes.find("volume", key.name) if not is_superseded(view, key.name, node)
+    ]
+    return holders[0].id if len(holders) == 1 else ""

@@ -1,0 +1,185 @@
+"""What each backup job does with restic."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.backups import frames, layout
+from swarmlet.api.backups.jobs import DEFAULT_RETENTION
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import BACKUPS_LEVEL
+from swarmlet.api.volumes import volume_keys
+from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
+from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of
+from swarmlet.manager.backups.stopping import stop_service
+from swarmlet.store.backups import credentials_of, repository_of
+from swarmlet.store.store import Store
+from swarmlet.store.volumes import is_serving
+
+StateSource = Callable[[str], Awaitable[bytes]]
+"""Returns the file of `system backup`, encrypted with that passphrase."""
+
+VOLUMES_SHOWN_MAX = 100
+CHECKED_SHARE = "5%"
+"""Of the data, chosen at random; the repository's structure is checked completely."""
+# Without pipefail, "pg_dumpall | gzip" would succeed whatever pg_dumpall does. Debian's sh lacks it.
+_WITH_PIPEFAIL = (
+    'if command -v bash >/dev/null; then exec bash -o pipefail -c "$1"; fi; '
+    '(set -o pipefail) 2>/dev/null && set -o pipefail; eval "$1"'
+)
+
+
+class Outcome(NamedTuple):
+    size_bytes: int = 0
+    volumes: Sequence[str] = ()
+
+
+class Operations:
+    """All methods raise SwarmletError."""
+
+    def __init__(
+        self, store: Store, restic: Restic, state_source: StateSource, now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
+        self._view = store.view
+        self._restic = restic
+        self._state_source = state_source
+        self._now = now
+
+    async def back_up_service(self, service: pb.Service, deadline: datetime) -> Outcome:
+        """With `stop`, the service stays stopped until the caller stores the outcome, or the deadline."""
+        if service.spec.backup.command:
+            return await self._back_up_dump(service)
+        copies = copies_of(self._view, service, self._now())
+        if service.spec.backup.stop:
+            for copy in copies:
+                check_readable(self._view, copy)
+            # Pulls the image and tries the repository while the service still runs.
+            for node_id in dict.fromkeys(copy.node_id for copy in copies):
+                await self._run(["cat", "config"], node_id=node_id, creates_repository=True)
+            await stop_service(self._store, service.id, deadline, self._now)
+        size_bytes = 0
+        errors: list[FailedPrecondition] = []
+        for copy in copies:
+            try:
+                size_bytes += await self._back_up_volume(service, copy)
+            except ResticError as error:
+                if error.exit_code != INCOMPLETE:
+                    raise
+                errors.append(error)
+            except FailedPrecondition as error:
+                # The copies on other nodes are still worth having.
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        return Outcome(size_bytes, sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX])
+
+    async def back_up_state(self) -> Outcome:
+        passphrase = credentials_of(self._view, repository_of(self._view)).passphrase
+        state = await self._state_source(passphrase)
+
+        def framed() -> Iterable[pb.ExecInput]:
+            for start in range(0, len(state), frames.FRAME_BYTES):
+                yield pb.ExecInput(stdin=frames.frame(state[start : start + frames.FRAME_BYTES]))
+            yield pb.ExecInput(stdin=frames.END)
+
+        return Outcome(
+            await self._save(layout.STATE, frames.backup_arguments(layout.STATE_PATH), inputs=framed)
+        )
+
+    async def prune(self) -> Outcome:
+        keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
+        options = [f"--keep-{field.name}={count}" for field, count in keep]
+        await self._run(["forget", "--quiet", "--prune", *self._own_snapshots(), *options])
+        return Outcome()
+
+    async def check(self) -> Outcome:
+        await self._run(["check", "--quiet", f"--read-data-subset={CHECKED_SHARE}"])
+        return Outcome()
+
+    async def _back_up_volume(self, service: pb.Service, copy: VolumeCopy) -> int:
+        check_readable(self._view, copy)
+        path = layout.volume_path(copy.key.name)
+        mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=copy.key.name, target=path, read_only=True)
+        mount.volume_options.no_copy = True
+        tags = layout.tags(
+            layout.VOLUME, service=service.spec.name, replica=copy.key.replica, node=copy.node_tag
+        )
+        return await self._save(tags, [path], node_id=copy.node_id, mounts=[mount])
+
+    async def _back_up_dump(self, service: pb.Service) -> Outcome:
+        name = service.spec.name
+        serving = (
+            task for task in self._view.tasks.find("service", service.id) if is_serving(self._view, task)
+        )
+        task = min(serving, key=lambda each: (each.slot, each.node_id), default=None)
+        if task is None:
+            raise FailedPrecondition(f"no task of {name} is running, so its backup command cannot run")
+        if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
+            hostname = self._view.hostname(task.node_id)
+            raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
+        command = pb.ExecSpec(command=["sh", "-c", _WITH_PIPEFAIL, "sh", service.spec.backup.command])
+        pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
+        size_bytes = await self._save(
+            layout.tags(layout.DUMP, service=name),
+            frames.backup_arguments(layout.dump_path(name)),
+            node_id=task.node_id,
+            inputs=lambda: [pipe],
+        )
+        return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])
+
+    async def _save(self, tags: str, what: Sequence[str], **how: Any) -> int:
+        """Makes a snapshot, and returns its size. `how` is for `_run`."""
+        args = ["backup", "--json", "--quiet", *self._own_snapshots(), "--tag", tags, *what]
+        try:
+            return int(
+                _summary(await self._run(args, creates_repository=True, **how))["total_bytes_processed"]
+            )
+        except ResticError as error:
+            if error.exit_code == INCOMPLETE and (snapshot_id := _summary(error.output).get("snapshot_id")):
+                # Without its tags, no restore takes it for the newest backup.
+                await self._run(["tag", "--set", "incomplete", snapshot_id])
+            raise
+
+    def _own_snapshots(self) -> list[str]:
+        """Without a fixed host, restic would find no earlier snapshot, and read every file again."""
+        return ["--host", the_cluster(self._view).id, "--group-by", "host,paths,tags"]
+
+    async def _run(
+        self,
+        args: Sequence[str],
+        *,
+        node_id: str = "",
+        mounts: Sequence[pb.Mount] = (),
+        inputs: Callable[[], Iterable[pb.ExecInput]] = tuple,
+        creates_repository: bool = False,
+    ) -> bytes:
+        """Runs restic; once more after creating a missing repository, or removing expired locks."""
+
+        async def messages() -> AsyncIterator[pb.ExecInput]:
+            for message in inputs():
+                yield message
+
+        try:
+            return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+        except ResticError as error:
+            if error.exit_code == LOCKED:
+                await self._restic.run(["unlock"], node_id=node_id)
+            elif error.exit_code == NO_REPOSITORY and creates_repository:
+                await self._restic.run(["init"], node_id=node_id)
+            else:
+                raise
+        return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+
+
+def _summary(output: bytes) -> dict[str, Any]:
+    """The last line of `restic backup --json`; empty if there is none."""
+    with suppress(ValueError, IndexError):
+        return dict(json.loads(output.splitlines()[-1]))
+    return {}

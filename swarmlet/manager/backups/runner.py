@@ -1,0 +1,160 @@
+"""Runs the queued backup jobs, and stores how they end.
+
+One at a time, oldest first: so the swarm's own runs never lock each other out of the repository.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.backups.jobs import CHECK, PRUNE, STATE, BackupJob, backup_jobs
+from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
+from swarmlet.api.jobs import next_run
+from swarmlet.control.resources.restic import LOCKED, Restic, ResticError
+from swarmlet.manager.backups.operations import Operations, Outcome, StateSource
+from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
+from swarmlet.store.authors import acting_as, controller
+from swarmlet.store.backups import editing_status, job_of, queue_run
+from swarmlet.store.schedules import are_paused
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.util.quantities import format_duration
+from swarmlet.util.task_set import first_of
+
+TIMEOUT = timedelta(hours=6)
+STOPPED_TIMEOUT = timedelta(hours=1)
+LOCKED_RETRY = timedelta(minutes=10)
+ERROR_LENGTH_MAX = 1_000
+
+log = structlog.get_logger(__name__)
+
+
+class BackupRunner:
+    def __init__(
+        self, store: Store, restic: Restic, state_source: StateSource, now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
+        self._operations = Operations(store, restic, state_source, now)
+        self._now = now
+
+    async def run(self) -> None:
+        """Runs until cancelled. Raises SwarmletError if the store refuses a write."""
+        with acting_as(controller("backups")):
+            interrupted = [job.key for job in self._jobs() if job.status.HasField("started_at")]
+            await self._store.batch(partial(_requeue, key) for key in interrupted)
+            while True:
+                await self._run_job(await self._next_job())
+
+    def _jobs(self) -> list[BackupJob]:
+        return list(backup_jobs(self._store.view.cluster(), self._store.view.services))
+
+    async def _next_job(self) -> BackupJob:
+        with self._store.watching(_concerns_backups) as watcher:
+            while True:
+                queued = [job for job in self._jobs() if job.status.HasField("queued_at")]
+                job = min(queued, key=lambda each: each.status.queued_at.ToNanoseconds(), default=None)
+                wait_seconds = None
+                if job is not None and not are_paused(self._store.view):
+                    wait = job.status.queued_at.ToDatetime(UTC) - self._now()
+                    # No run is put off for longer: the clock of an earlier leader was ahead.
+                    if not timedelta(0) < wait <= LOCKED_RETRY:
+                        return job
+                    wait_seconds = min(wait.total_seconds(), WAIT_SECONDS_MAX)
+                with suppress(WatchOverflow, TimeoutError):
+                    async with asyncio.timeout(wait_seconds):
+                        await watcher.next()
+
+    async def _run_job(self, job: BackupJob) -> None:
+        started_at = self._now()
+        await self._store.update(partial(_start, job.key, started_at))
+        finished = (await first_of(self._outcome(job), self._until_removed(job.key)))[0]
+        outcome = finished.result()
+        if isinstance(outcome, SwarmletError):
+            log.warning("backup job failed", job=job.title, error=outcome.message)
+        elif outcome is not None:
+            log.info("backup job succeeded", job=job.title, bytes=outcome.size_bytes)
+        await self._store.update(partial(_finish, job.key, outcome, started_at, self._now()))
+
+    async def _outcome(self, job: BackupJob) -> Outcome | SwarmletError:
+        service = self._store.view.services.get(job.key) or pb.Service()
+        policy = service.spec.backup
+        default = STOPPED_TIMEOUT if policy.stop else TIMEOUT
+        timeout = timedelta(microseconds=policy.timeout_ns // 1_000) or default
+        try:
+            async with asyncio.timeout(timeout.total_seconds()):
+                if job.service:
+                    return await self._operations.back_up_service(service, self._now() + timeout)
+                operations = self._operations
+                run = {STATE: operations.back_up_state, PRUNE: operations.prune, CHECK: operations.check}
+                return await run[job.key]()
+        except TimeoutError:
+            limit = format_duration(int(timeout.total_seconds() * 1e9))
+            advice = ": allow more time with --backup-timeout" if job.service else ""
+            return SwarmletError(f"it did not finish within {limit}{advice}")
+        except (NotLeader, UnknownOutcome):
+            raise
+        except SwarmletError as error:
+            return error
+        except Exception as error:
+            log.exception("backup job failed", job=job.title)
+            return SwarmletError(f"internal error ({type(error).__name__}); see the leader's log")
+
+    async def _until_removed(self, key: str) -> None:
+        """Returns when the job, or at least the record of its run, is gone."""
+        with self._store.watching(_concerns_backups) as watcher:
+            while (job := job_of(self._store.view, key)) is not None and job.status.HasField("started_at"):
+                with suppress(WatchOverflow):
+                    await watcher.next()
+
+
+def _concerns_backups(change: Change) -> bool:
+    return isinstance(change.current, pb.Cluster) or any(
+        isinstance(each, pb.Service) and each.HasField("backup_status") for each in (change.old, change.new)
+    )
+
+
+def _requeue(key: str, tx: Transaction) -> None:
+    """For a run that an earlier leader had begun. A stopped service starts at once."""
+    with editing_status(tx, key) as status:
+        queue_run(status, status.started_at.ToDatetime(UTC))
+        status.ClearField("started_at")
+        status.ClearField("stopped_until")
+
+
+def _start(key: str, now: datetime, tx: Transaction) -> None:
+    with editing_status(tx, key) as status:
+        status.ClearField("queued_at")
+        status.started_at.FromDatetime(now)
+
+
+def _finish(
+    key: str, outcome: Outcome | SwarmletError | None, started_at: datetime, now: datetime, tx: Transaction
+) -> None:
+    job = job_of(tx.view, key)
+    if job is None or outcome is None:
+        return
+    with editing_status(tx, key) as status:
+        status.ClearField("started_at")
+        status.ClearField("stopped_until")
+        status.runs += 1
+        if isinstance(outcome, SwarmletError):
+            status.error = outcome.message[:ERROR_LENGTH_MAX]
+            if isinstance(outcome, ResticError) and outcome.exit_code == LOCKED:
+                queue_run(status, now + LOCKED_RETRY)
+            return
+        status.error, status.size_bytes = "", outcome.size_bytes
+        status.volumes[:] = outcome.volumes
+        status.last_success.FromDatetime(started_at)
+        if job.schedule.cron:
+            status.due_at.FromDatetime(next_run(job.schedule, now))
+    # The state is never older than the data of its services.
+    if successor := STATE if job.service else {STATE: PRUNE}.get(key):
+        with editing_status(tx, successor) as status:
+            queue_run(status, now)

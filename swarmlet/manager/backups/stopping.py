@@ -1,0 +1,74 @@
+"""Stops a service for its backup.
+
+Each task is replaced by one on the same node, which the orchestrator keeps at READY while the service's
+`stopped_until` lies ahead. So the service starts again by that time, whatever becomes of the backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.manager.orchestrator.tasks import takes_tasks
+from swarmlet.store.backups import editing_status
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import Change, WatchOverflow
+
+MARGIN = timedelta(seconds=30)
+"""Between the backup's deadline and the service's start: restic has to end first."""
+
+
+async def stop_service(
+    store: Store, service_id: str, deadline: datetime, now: Callable[[], datetime]
+) -> None:
+    """Returns when no task of the service runs. Raises FailedPrecondition."""
+    view = store.view
+
+    def hold(tx: Transaction) -> None:
+        _check_nodes(tx.view, _active_tasks(tx.view, service_id))
+        with editing_status(tx, service_id) as status:
+            status.stopped_until.FromDatetime(deadline + MARGIN)
+
+    def concerns(change: Change) -> bool:
+        found = change.current
+        return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
+
+    await store.update(hold)
+    with store.watching(concerns) as watcher:
+        while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
+            context = PlanContext(view, service, now())
+            await store.batch(
+                replace(context, task, keep_revision=True, node_id=task.node_id)
+                for task in active
+                if is_desired_up(task)
+            )
+            with suppress(WatchOverflow):
+                await watcher.next()
+
+
+def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:
+    """The tasks that run, or may start without the orchestrator; not those of nodes that are down."""
+    return [
+        task
+        for task in view.tasks.find("service", service_id)
+        if not is_terminal(task.status.state)
+        and (task.desired_state == pb.TASK_STATE_RUNNING or task.status.state >= pb.TASK_STATE_STARTING)
+        and (view.nodes.get(task.node_id) or pb.Node()).status.state != pb.NODE_STATE_DOWN
+    ]
+
+
+def _check_nodes(view: Tables, tasks: list[pb.Task]) -> None:
+    for task in tasks:
+        node = view.nodes.get(task.node_id)
+        if node is not None and is_desired_up(task) and not takes_tasks(node):
+            raise FailedPrecondition(
+                f"{view.hostname(node.id)} takes no new tasks, so the service could not start again after "
+                "its stop: make the node active"
+            )
