@@ -33,6 +33,7 @@ nav:
       - Placement: placement.md
       - Restarts: restarts.md
       - Volumes: volumes.md
+      - Backups: backups.md
       - Jobs: jobs.md
       - Secrets and configs: secrets.md
       - Stacks: stacks.md

@@ -212,13 +212,13 @@ tests:
         values: 1x10
       - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="service", service="db"}
         values: 0x10
-      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="state"}
+      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="state", service=""}
         values: 0x10
-      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="state"}
+      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="state", service=""}
         values: 1x10
-      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="check"}
+      - series: swarmlet_backup_failing{job="swarmlet", instance="a", kind="check", service=""}
         values: 0x10
-      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="check"}
+      - series: swarmlet_backup_overdue{job="swarmlet", instance="a", kind="check", service=""}
         values: 0x10
     alert_rule_test:
       - alertname: SwarmletBackupFailing

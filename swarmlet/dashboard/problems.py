@@ -19,7 +19,7 @@ from swarmlet.dashboard.rows import Row
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
-_KINDS: Final = ("majority", "node", "manager", "disk", "volume", "service", "image", "certificate")
+_KINDS: Final = ("majority", "node", "manager", "disk", "volume", "service", "image", "certificate", "backup")
 """In the order in which problems of one severity are listed."""
 
 START_SECONDS: Final = 30.0

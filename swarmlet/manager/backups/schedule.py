@@ -29,7 +29,7 @@ class BackupSchedules:
                 "backup_status"
             ):
                 return [service.id]
-            case pb.Cluster() if change.differs(lambda cluster: (cluster.spec.backup, cluster.recovery)):
+            case pb.Cluster() if change.differs(lambda c: (c.spec.backup, c.HasField("recovery"))):
                 return [_CLUSTER]
             case pb.Cluster() if change.differs(lambda cluster: cluster.backups):
                 return CLUSTER_JOBS

@@ -155,21 +155,8 @@ async def backup(
             await control.record_backup(pb.RecordBackupRequest())
         except SwarmletError as error:
             warnings.append(f"this backup is not in the audit log: {error.message}")
-    core = manager.raft.core
-    # Of one moment: there is no await between the index and the copy.
-    header = pb.BackupHeader(
-        format=BACKUP_FORMAT,
-        cluster_id=cluster_id,
-        node_id=core.node_id,
-        raft_index=core.applied_index,
-        raft_term=core.term,
-        generation=core.generation,
-        version=__version__,
-    )
-    parts = manager.store.snapshot()
-    header.time.FromDatetime(now())
-    state = await asyncio.to_thread(b"".join, parts)
-    header.payload_bytes = len(state)
+    header, state = await current_state(store, raft, now())
+    header.cluster_id = cluster_id
     yield pb.BackupResponse(header=header, warnings=warnings)
     for start in range(0, len(state), CHUNK_BYTES):
         yield pb.BackupResponse(state=state[start : start + CHUNK_BYTES])

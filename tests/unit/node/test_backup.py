@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import cast
 
 import pytest
 
@@ -12,7 +11,6 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Unavailable
 from swarmlet.control.interface import CallOptions
 from swarmlet.node.backup import recovery as backups
-from swarmlet.node.manager import Manager
 from swarmlet.store.store import Store
 from tests.builders import a_cluster, a_service, make_store
 from tests.unit.node.statedirs import NOW
@@ -62,7 +60,12 @@ def manager() -> FakeManager:
 
 async def saved(manager: FakeManager) -> list[pb.BackupResponse]:
     messages = backups.backup(
-        cast(Manager, manager), cluster_id="cluster", author=pb.Author(name="ann"), now=lambda: NOW
+        manager.control,
+        manager.store,
+        manager.raft,
+        cluster_id="cluster",
+        author=pb.Author(name="ann"),
+        now=lambda: NOW,
     )
     return [message async for message in messages]
 
