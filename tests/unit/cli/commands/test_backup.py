@@ -1,0 +1,139 @@
+"""The settings of backups, through the command line and the real Control."""
+
+import shlex
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.engineapi.preserve_fields import preserve_fields
+from tests.builders import a_secret
+
+URL = "s3:https://s3.test/bucket"
+SECRET = "RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two\n"
+CREATE = "service create --detach --name db --mount source=data,target=/data"
+DAILY = "--backup-cron '0 3 * * *'"
+STACK = """
+services:
+  db:
+    image: postgres
+    x-swarmlet:
+      backup:
+        {cron: "0 3 * * *", timezone: Europe/Berlin, command: dump $$DB, restore_command: load, timeout: 1h}
+"""
+
+
+@pytest.fixture
+def objects():
+    return a_secret("backups", SECRET.encode()), a_secret("other")
+
+
+@pytest.fixture
+def run(cluster):
+    def run(line, *, fails=False, stdin=None):
+        result = cluster.run(*shlex.split(line), input=stdin)
+        assert bool(result.exit_code) == fails, result.output
+        return result.output
+
+    return run
+
+
+@pytest.fixture
+def repository(run):
+    run(f"swarm update --backup-to {URL} --backup-secret backups")
+
+
+def test_new_repository_is_tried_at_once(cluster, run, repository):
+    run("swarm update --backup-keep daily=7,yearly=1")
+
+    stored = cluster.view.cluster()
+    keep = pb.BackupRetention(daily=7, yearly=1)
+    assert stored.spec.backup == pb.BackupConfig(repository=URL, secret="backups", keep=keep)
+    assert "(state) queued" in run("backup ls --format '{{.Name}} {{.State}}'")
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        (f"--backup-to {URL}", "needs --backup-secret"),
+        (f"--backup-to {URL} --backup-secret none", "secret none not found"),
+        (f"--backup-to {URL} --backup-secret other", "secret other cannot be used for backups: line 1"),
+        ("--backup-to /srv/backups --backup-secret backups", "invalid URL"),
+        ("--backup-to s3:https://me:hidden@s3.test/bucket --backup-secret backups", "without a password"),
+        ("--backup-to sftp:me@files.test:/backups --backup-secret backups", "no private key"),
+        ("--backup-to ''", 'needs a URL, or "off"'),
+        ("--backup-keep daily=7", "need a repository"),
+        ("--backup-keep daily=0", "expected PERIOD=COUNT"),
+        (f"--backup-to {URL} --backup-secret backups --backup-image 'A B'", "invalid image"),
+    ],
+)
+def test_unusable_repository_is_refused(run, flags, error):
+    output = run(f"swarm update {flags}", fails=True)
+
+    assert error in output
+    assert "hidden" not in output
+
+
+def test_backups_need_a_repository(run):
+    assert "--backup-to" in run(f"{CREATE} {DAILY} postgres", fails=True)
+    assert "--backup-to" in run("stack deploy --dry-run -c - shop", stdin=STACK, fails=True)
+    assert "--backup-to" in run("backup now", fails=True)
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        (f"{CREATE} --backup-stop", "needs a schedule"),
+        (f"{CREATE} --backup-cron daily", "invalid cron expression"),
+        (f"{CREATE} {DAILY} --backup-timezone Mars", "invalid time zone"),
+        (f"{CREATE} {DAILY} --backup-stop --backup-command dump", "cannot be combined with stop"),
+        (f"{CREATE} {DAILY} --backup-restore-command load", "needs a command"),
+        (f"{CREATE} {DAILY} --backup-timeout 1ms", "between a second and 7 days"),
+        (f"{CREATE} {DAILY} --backup-stop --mode replicated-job", "a job has no lasting task"),
+        (f"service create --detach {DAILY}", "no named local volume"),
+        (f"{CREATE} --secret backups", "must not reach workers"),
+    ],
+)
+def test_service_with_an_impossible_backup_is_refused(run, repository, line, error):
+    assert error in run(f"{line} postgres", fails=True)
+
+
+def test_what_backups_need_cannot_be_taken_away(run, repository):
+    run(f"{CREATE} {DAILY} postgres")
+
+    assert "in use by the swarm's backups" in run("secret rm backups", fails=True)
+    assert "cannot be used for backups" in run("secret update backups -", stdin="one", fails=True)
+    assert "services still have backups (db)" in run("swarm update --backup-to off", fails=True)
+
+    run("service update --detach --backup-cron off db")
+    assert "has no backups" in run("backup now db", fails=True)
+    run("swarm update --backup-to off")
+    run("secret rm backups")
+
+
+def test_policy_of_a_stack_is_shown_and_outlasts_dockers_client(cluster, run, repository):
+    run("stack deploy --detach -c - shop", stdin=STACK)
+    spec = cluster.service("shop_db").spec
+    from_docker = pb.ServiceSpec(name=spec.name)
+
+    preserve_fields(from_docker, spec, (1, 52))
+
+    assert from_docker.backup == pb.BackupPolicy(
+        cron="0 3 * * *",
+        time_zone="Europe/Berlin",
+        command="dump $DB",
+        restore_command="load",
+        timeout_ns=3600 * 10**9,
+    )
+    assert "0 3 * * * (Europe/Berlin)" in run("service inspect --pretty shop_db")
+    run("stack deploy --detach -c - copy", stdin=run("stack config -c -", stdin=STACK))
+    assert cluster.service("copy_db").spec.backup == spec.backup
+    assert "Backup" in run("stack deploy --dry-run -c - shop", stdin=STACK.replace("0 3", "0 4"))
+
+
+def test_all_services_are_queued_however_many(cluster, run, repository):
+    for number in range(30):
+        run(f"{CREATE.replace('db', f'db{number}')} {DAILY} postgres")
+
+    run("backup now --detach")
+
+    assert all(service.backup_status.HasField("queued_at") for service in cluster.view.services)

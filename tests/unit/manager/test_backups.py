@@ -1,0 +1,285 @@
+"""Backup jobs on the leader: their schedules, the stop of a service, and what the runner stores."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from datetime import UTC, timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.backups.jobs import service_job
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.volumes import VolumeKey
+from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
+from swarmlet.dashboard.view_model import ViewModel
+from swarmlet.manager.backups.copies import check_readable, copies_of
+from swarmlet.manager.backups.runner import LOCKED_RETRY, BackupRunner
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.store.backups import editing_status
+from swarmlet.store.tables import wrap
+from swarmlet.util.task_set import cancel
+from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task, make_store
+from tests.unit.manager.harness import Cluster
+
+CONFIG = pb.BackupConfig(repository="s3:https://s3.test/bucket", secret="backups")
+SUMMARY = json.dumps({"snapshot_id": "abc", "total_bytes_processed": 7}).encode()
+
+
+def a_database(replicas=1, **policy):
+    service = a_service("db", replicas, backup=pb.BackupPolicy(cron="0 * * * *", **policy))
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+    return service
+
+
+def a_host(name, *volumes, **fields):
+    node = a_node(name, id=name, **fields)
+    node.description.engine.runtime = "docker"
+    node.description.volumes.names.extend(volumes)
+    return node
+
+
+def change_cluster(cluster, **fields):
+    def change(tx):
+        with tx.edit(cluster.view.cluster()) as changed:
+            changed.ClearField("recovery")
+            changed.MergeFrom(pb.Cluster(**fields))
+
+    cluster.commit(change)
+
+
+# ---- schedules and stops, with all controllers
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(a_node("one"), a_node("two")) as cluster:
+        change_cluster(cluster, spec=pb.ClusterSpec(backup=CONFIG))
+        cluster.add(a_database(stop=True))
+        cluster.run(10)
+        yield cluster
+
+
+def status_of(cluster):
+    return cluster.service("db").backup_status
+
+
+def test_run_is_queued_at_its_time_and_overdue_an_hour_later(cluster):
+    due = status_of(cluster).next_run.ToDatetime(UTC)
+
+    cluster.run(7200, until=lambda: status_of(cluster).HasField("queued_at"))
+
+    job = service_job(cluster.service("db"))
+    assert due <= cluster.now < due + timedelta(seconds=1)
+    assert [job.state(due + timedelta(minutes=m)) for m in (59, 61)] == ["queued", "overdue"]
+
+
+def test_restored_swarm_queues_nothing_until_it_is_resumed(cluster):
+    change_cluster(cluster, recovery=pb.Recovery())
+    cluster.run(7200)
+    assert not status_of(cluster).HasField("queued_at")
+
+    change_cluster(cluster)
+    cluster.settle()
+
+    assert status_of(cluster).HasField("queued_at")
+
+
+def stop_for(cluster, seconds):
+    def hold(tx):
+        with editing_status(tx, cluster.service("db").id) as status:
+            status.stopped_until.FromDatetime(cluster.now + timedelta(seconds=seconds))
+
+    cluster.commit(hold)
+    (task,) = cluster.running("db")
+    context = PlanContext(cluster.view, cluster.service("db"), cluster.now)
+    cluster.commit(replace(context, task, keep_revision=True, node_id=task.node_id))
+    return task.node_id
+
+
+def test_stopped_service_starts_on_its_node_by_the_deadline_without_the_runner(cluster):
+    node_id = stop_for(cluster, 600)
+    cluster.change_leader()
+
+    cluster.run(599)
+    assert cluster.serving("db") == []
+    cluster.run(2)
+
+    assert [task.node_id for task in cluster.running("db")] == [node_id]
+
+
+@pytest.mark.parametrize("change", [{"replicas": 2}, {"image": "image:2"}])
+def test_update_starts_no_task_while_the_volume_is_read(cluster, change):
+    stop_for(cluster, 600)
+    cluster.run(5)
+
+    cluster.update_service("db", **change)
+    cluster.run(590)
+
+    assert [task for task in cluster.wanted("db") if task.desired_state != pb.TASK_STATE_READY] == []
+    assert sum(task.HasField("running_since") for task in cluster.tasks("db")) == 1
+    cluster.run(30)
+    assert cluster.images("db") == [change.get("image", "image:1")] * change.get("replicas", 1)
+
+
+# ---- which copies are read
+
+
+def test_claimed_copy_is_read_even_without_a_task():
+    service, key = a_database(0), VolumeKey("data")
+    claim = pb.VolumeClaim(id=key.claim_id, spec=pb.VolumeClaimSpec(name="data", replica=1, node_id="two"))
+    view = make_store(service, claim, a_host("one", "data"), a_host("two", "data")).view
+
+    assert [(copy.key, copy.node_id) for copy in copies_of(view, service, NOW)] == [(key, "two")]
+
+
+def test_copies_of_one_name_on_several_nodes_are_told_apart():
+    service = a_database(2)
+    tasks = a_task(service, 1, node_id="one"), a_task(service, 2, node_id="two")
+    view = make_store(service, a_host("one"), a_host("two"), *tasks).view
+
+    assert [copy.node_tag for copy in copies_of(view, service, NOW)] == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "error"),
+    [
+        ([a_host("one")], "not clear which node"),
+        ([a_host("one", "data"), a_host("two", "data")], "not clear which node"),
+        ([a_host("one", "data", state=pb.NODE_STATE_DOWN)], "one, which has the volume data, is down"),
+    ],
+)
+def test_volume_that_may_be_the_wrong_one_is_not_read(nodes, error):
+    service = a_database(0)
+    view = make_store(service, *nodes).view
+    (copy,) = copies_of(view, service, NOW)
+
+    with pytest.raises(FailedPrecondition, match=error):
+        check_readable(view, copy)
+
+
+# ---- the runner
+
+
+class ScriptedRestic:
+    """Fails its first calls with the given exit codes; 0 succeeds, and None never ends."""
+
+    def __init__(self, *exit_codes):
+        self.exit_codes, self.calls = list(exit_codes), []
+
+    async def run(self, args, **_):
+        self.calls.append(args[0])
+        exit_code = self.exit_codes.pop(0) if self.exit_codes else 0
+        if exit_code is None:
+            await asyncio.Future()
+        if exit_code:
+            error = ResticError(f"status {exit_code}", exit_code)
+            error.output = SUMMARY
+            raise error
+        return SUMMARY
+
+
+@asynccontextmanager
+async def running(restic, service):
+    secret = a_secret("backups", b"RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two")
+    store = make_store(a_cluster(spec=pb.ClusterSpec(backup=CONFIG)), service, secret, a_host("one", "data"))
+
+    async def state(passphrase):
+        return b"state"
+
+    runner = asyncio.create_task(BackupRunner(store, restic, state, lambda: NOW).run())
+    try:
+        yield store
+    finally:
+        await cancel(runner)
+
+
+async def until(store, condition):
+    with store.watching() as watcher:
+        async with asyncio.timeout(20):
+            while not condition():
+                await watcher.next()
+
+
+async def status_after_a_run(restic, service):
+    async with running(restic, service) as store:
+        await until(store, lambda: store.view.services.get(service.id).backup_status.runs)
+        return store.view.services.get(service.id).backup_status
+
+
+def queued(**policy):
+    service = a_database(0, **policy)
+    service.backup_status.queued_at.FromDatetime(NOW)
+    return service
+
+
+async def test_first_backup_creates_the_repository_and_is_followed_by_state_and_prune():
+    restic = ScriptedRestic(NO_REPOSITORY)
+
+    async with running(restic, queued()) as store:
+        await until(store, lambda: store.view.cluster().backups.prune.runs)
+
+    status = store.view.services.by_name("db").backup_status
+    assert restic.calls == ["backup", "init", "backup", "backup", "forget"]
+    assert (status.error, status.size_bytes, list(status.volumes)) == ("", 7, ["data"])
+
+
+async def test_locked_repository_is_reported_and_tried_again_later():
+    restic = ScriptedRestic(LOCKED, 0, LOCKED)
+
+    status = await status_after_a_run(restic, queued())
+
+    assert restic.calls == ["backup", "unlock", "backup"]
+    assert (status.error, status.queued_at.ToDatetime(UTC)) == ("status 11", NOW + LOCKED_RETRY)
+
+
+async def test_incomplete_snapshot_is_a_failure_and_loses_its_tags():
+    restic = ScriptedRestic(INCOMPLETE)
+
+    status = await status_after_a_run(restic, queued())
+
+    assert restic.calls == ["backup", "tag"]
+    assert (status.error, status.HasField("last_success")) == ("status 3", False)
+
+
+@pytest.mark.parametrize("exit_code", [0, 1, None])
+async def test_stop_ends_with_the_run_however_that_ends(exit_code):
+    status = await status_after_a_run(ScriptedRestic(0, exit_code), queued(stop=True, timeout_ns=10**8))
+
+    assert not status.HasField("stopped_until")
+    assert bool(status.error) == (exit_code != 0)
+
+
+async def test_new_leader_repeats_an_interrupted_run():
+    service = a_database(0)
+    service.backup_status.started_at.FromDatetime(NOW)
+
+    status = await status_after_a_run(ScriptedRestic(), service)
+
+    assert status.HasField("last_success")
+
+
+# ---- the dashboard
+
+
+def problems(*objects, hours=0):
+    model = ViewModel()
+    model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
+    model.changes(NOW.timestamp() + hours * 3600)
+    return [(each.severity, each.title) for each in model.problems if each.kind == "backup"]
+
+
+def test_failed_and_overdue_jobs_are_problems():
+    service, cluster = a_database(), a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
+    service.backup_status.due_at.FromDatetime(NOW)
+    assert problems(cluster, service) == []
+    assert problems(cluster, service, hours=2) == [("critical", "The backup of db is overdue")]
+
+    cluster.backups.prune.error = "locked"
+    assert problems(cluster, service) == [("warning", "The removal of old backups has failed")]
+
+    cluster.recovery.SetInParent()
+    assert problems(cluster, service, hours=2) == []
