@@ -23,6 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.port_targets import with_ipv6_addresses
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.volumes import written_names
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
@@ -185,6 +186,8 @@ class Worker:
         if machine is None:
             self._add(task)
             return
+        # Managers add the volumes that they have claimed for its slot since it started.
+        machine.task.unnamed_volumes.extend(task.unnamed_volumes[len(machine.task.unnamed_volumes) :])
         if task.desired_state > machine.desired:
             machine.desire(task.desired_state)
             self._note(machine)
@@ -217,14 +220,14 @@ class Worker:
             self._note(machine)
 
     def _stopping(self, machine: TaskMachine) -> list[TaskMachine]:
-        """The tasks in the slot of this one that must end before it starts."""
+        """The tasks that must end before this one starts: those of its slot, and other writers."""
         slot = _slot_of(machine.task)
         return [
             other
             for other in self.machines()
             if other is not machine
             and other.is_stopping
-            and _slot_of(other.task) == slot
+            and (_slot_of(other.task) == slot or _is_second_writer(machine.task, other.task))
             and not self._may_be_beside(machine, other)
         ]
 
@@ -320,6 +323,15 @@ def _slot_of(task: pb.Task) -> tuple[str, int]:
     if task.one_off:
         return task.id, 0
     return task.service_name or task.service_id, task.slot
+
+
+def _is_second_writer(task: pb.Task, other: pb.Task) -> bool:
+    """Whether the task is a single writer, and the other one of its service writes to the same volume."""
+    if not task.spec.placement.single_writer or task.one_off or other.one_off:
+        return False
+    return task.service_name == other.service_name and bool(
+        set(written_names(task)) & set(written_names(other))
+    )
 
 
 def _update(mine: dict[str, Any], removed: Sequence[str], added: dict[str, Any]) -> None:

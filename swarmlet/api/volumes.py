@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -15,7 +16,10 @@ SHARED = 1
 """The replica whose claim also counts for all tasks that do not need a volume of their own."""
 NAME_LENGTH_MAX = 255
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
+ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+"""The name that an engine gives a volume without one."""
 
+_NAMES_MAX = 20
 _NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
 _OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
 
@@ -66,6 +70,18 @@ def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
     ]
 
 
+def written_volumes(spec: pb.TaskSpec) -> list[str]:
+    """The names, with templates unexpanded, of the local volumes that a task may write to."""
+    return sorted({mount.source for mount in local_mounts(spec) if not mount.read_only})
+
+
+def describe_volumes(names: Collection[str]) -> str:
+    """For example "volumes data, logs"."""
+    shown = sorted(names)[:_NAMES_MAX]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"
+
+
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
     """The task's local volumes, under the placement that its service has now.
 
@@ -78,13 +94,32 @@ def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
         # The node rejects a task whose template fails.
         with suppress(InvalidArgument):
             keys[VolumeKey(_expanded(mount.source, task), replica)] = None
-    return list(keys)
+    return [*keys, *(VolumeKey(volume.name) for volume in task.unnamed_volumes)]
+
+
+def has_mounts(task: pb.Task) -> bool:
+    return bool(task.spec.container_spec.mounts or task.unnamed_volumes)
+
+
+def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
+    """Whether the task passes its volumes without a name on to the next one of its slot.
+
+    Not by the swarm's default: that would bind every service whose image declares a volume to one node.
+    """
+    return placement.pin_volumes and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
 
 
 def volume_names(task: pb.Task) -> list[str]:
-    if not task.spec.container_spec.mounts:
+    if not has_mounts(task):
         return []
     return [key.name for key in volume_keys(task, task.spec.placement)]
+
+
+def written_names(task: pb.Task) -> list[str]:
+    """The local volumes that the task may write to."""
+    with suppress(InvalidArgument):
+        return [_expanded(name, task) for name in written_volumes(task.spec)]
+    return []
 
 
 def _expanded(source: str, task: pb.Task) -> str:

@@ -65,7 +65,10 @@ class ServiceConverter:
                 "RestartPolicy": self._restart_policy(deploy.get("RestartPolicy")),
                 "Placement": {
                     **deploy.get("Placement", {}),
-                    **{key: self._extras.get(key) for key in ("PinVolumes", "StickyVolumes", "StickyWait")},
+                    **{
+                        key: self._extras.get(key)
+                        for key in ("PinVolumes", "SingleWriter", "StickyVolumes", "StickyWait")
+                    },
                 },
                 "LogDriver": schema.LOGGING.to_api(self._service.get("logging", {})) or None,
                 "Networks": self._networks(),

@@ -52,6 +52,10 @@ def node_row(node: pb.Node) -> Row:
         "labels": dict(node.spec.labels),
         "volumes": list(described.volumes.names),
         "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
+        "unnamed": [
+            {"name": each.name, "service": each.service, "target": each.target, "hasData": each.has_data}
+            for each in described.volumes.unnamed
+        ],
         "overlays": described.engine.without_overlays,
     }
 
@@ -101,6 +105,7 @@ def service_row(service: pb.Service) -> Row:
         "secrets": [each.secret_id for each in container.secrets],
         "configs": [each.config_id for each in container.configs],
         "volumes": _written_volumes(service),
+        "ignoresClaims": ignores_claims(template.placement),
         "cpuLimit": resources.limits.nano_cpus / 1e9,
         "memoryLimit": resources.limits.memory_bytes,
         "cpuReserved": resources.reservations.nano_cpus / 1e9,

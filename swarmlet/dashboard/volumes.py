@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import chain, islice
 
 from swarmlet.dashboard.problems import CRITICAL, WARNING, Problem
 from swarmlet.dashboard.rows import Row
 
 
 def volume_problems(
-    services: Iterable[Row],
+    services: Collection[Row],
     tasks_of: Mapping[str, Mapping[str, Row]],
     nodes: Mapping[str, Row],
     claims: Iterable[Row],
 ) -> Iterator[Problem]:
     """At most one for each service. A claim settles which copy of a volume counts."""
-    at_risk = [service for service in services if service["volumes"]]
+    unnamed: defaultdict[str, list[Row]] = defaultdict(list)
+    for node in nodes.values():
+        for volume in (volume for volume in node["unnamed"] if volume["hasData"]):
+            unnamed[volume["service"]].append({**volume, "node": node["name"]})
+    at_risk = [s for s in services if s["volumes"] or (s["name"] in unnamed and not s["ignoresClaims"])]
     if not at_risk:
         return
     claimed = {claim["name"] for claim in claims if not claim["released"]}
@@ -28,9 +33,27 @@ def volume_problems(
                 holders[name].append(node["name"])
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
-        for found in _problems(service, tasks, nodes, holders, claimed):
-            yield found
-            break
+        left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
+        found = chain(_problems(service, tasks, nodes, holders, claimed), _left_unnamed(service, left))
+        yield from islice(found, 1)
+
+
+def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
+    if volumes:
+        targets, hostnames = (", ".join(sorted({v[key] for v in volumes})[:10]) for key in ("target", "node"))
+        yield Problem(
+            WARNING,
+            "volume",
+            service["id"],
+            f"{service['name']} has left data in a volume without a name",
+            f"An earlier task wrote to {targets} on {hostnames}. "
+            "The data is kept, but new tasks start without it.",
+            advice=(
+                '"swarmlet volume ls" lists such volumes, and "swarmlet volume rm" removes them. '
+                "Mount a named volume there, or use --pin-volumes. "
+                "--pin-volumes=false says that the data does not matter."
+            ),
+        )
 
 
 def move_ends(claims: Iterable[Row]) -> dict[str, float]:

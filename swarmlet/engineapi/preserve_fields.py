@@ -35,6 +35,7 @@ _PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     ("task_template.placement", "sticky_volumes", NEVER),
     ("task_template.placement", "sticky_wait_ns", NEVER),
     ("task_template.placement", "pin_volumes", NEVER),
+    ("task_template.placement", "single_writer", NEVER),
     ("task_template.container_spec.privileges", "privileged", NEVER),
     ("task_template.container_spec.privileges", "devices", NEVER),
     ("task_template.container_spec.privileges", "device_requests", NEVER),

@@ -1,7 +1,8 @@
 """Reconciles volume claims. The scheduler makes a claim when it assigns the volume's first task.
 
 This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
-again under a new id, and removes claims that protect no data.
+again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
+the tasks of pinned services report.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving, local_mounts, volume_names
+from swarmlet.manager.orchestrator.tasks import age_order
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.store.tables import Tables
+from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
+from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
     claim_of,
@@ -38,9 +41,11 @@ class VolumeClaims:
         match value := change.current:
             case pb.VolumeClaim():
                 return [value.spec.name]
+            case pb.Task() if value.status.container_status.unnamed_volumes:
+                return [("slot", slot_key(value)), *volume_names(value)]
             case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
                 return volume_names(value)
-            case pb.Service() if local_mounts(value.spec.task_template):
+            case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
                 return [("service", value.id)]
             case pb.Node() if change.differs(lambda node: (node.status.state, node.description.volumes)):
                 return [("node", value.id), *value.description.volumes.names]
@@ -50,7 +55,8 @@ class VolumeClaims:
                 return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
-        return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume")]
+        pinned = [("service", s.id) for s in view.services if s.spec.task_template.placement.pin_volumes]
+        return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume"), *pinned]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
         if view.feature_level < VOLUME_CLAIMS_LEVEL:
@@ -61,7 +67,12 @@ class VolumeClaims:
                 return Plan([*filter(None, (_upkeep(view, c) for c in claims)), *_adoptions(view, name)])
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
-                return Plan(others=[name for task in tasks for name in volume_names(task)])
+                slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
+                names = [name for task in tasks for name in volume_names(task)]
+                return Plan(others=[*names, *(("slot", slot) for slot in slots)])
+            case ("slot", slot):
+                tasks = view.tasks.find("slot", slot)
+                return Plan([_adopt_unnamed(t.id) for t in tasks if unadopted(t) and keeps_unnamed(view, t)])
             case ("node", node_id):
                 return Plan(others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)])
             case _:
@@ -116,6 +127,28 @@ def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id
     node = tx.get(pb.Node, node_id)
     if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
         write_claim(tx, key, node, has_data=True)
+
+
+@edit
+def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
+    """Claims the task's unnamed volumes for its slot, unless a later task has its own at that path."""
+    task = tx.get(pb.Task, task_id)
+    if task is None or not (volumes := unadopted(task)):
+        return
+    view, node = tx.view, tx.get(pb.Node, task.node_id)
+
+    def rank(each: pb.Task) -> tuple[bool, object]:
+        return each.HasField("running_since"), age_order(each)
+
+    later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
+    replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}
+    for volume in volumes:
+        if node is None or volume.target in replaced or len(view.volume_claims) >= CLAIMS_MAX:
+            continue
+        owner = pb.UnnamedVolume(service=task.service_name, slot=task.slot, target=volume.target)
+        write_claim(tx, VolumeKey(volume.name), node, has_data=True, owner=owner)
+    with tx.edit(task) as changed:
+        changed.unnamed_volumes.extend(volumes)
 
 
 @edit

@@ -122,6 +122,14 @@ async def used_bytes(directory: Path) -> int:
     )
 
 
+async def has_newer_file(directory: Path, since_ns: int) -> bool:
+    """Whether anything but a directory was created or changed after that time."""
+    return await _walking(
+        directory,
+        lambda entries: any(not stat.S_ISDIR(s.st_mode) and s.st_ctime_ns > since_ns for _, s in entries),
+    )
+
+
 async def checksum(directory: Path) -> str:
     """Of names, types, modes, owners, times, hard and symbolic links, extended attributes and contents."""
 

@@ -12,6 +12,7 @@ from copy import deepcopy
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.writers import rollback_refusal
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
@@ -74,6 +75,8 @@ def checked_update(
     if current.spec.endpoint_spec.is_router:
         return restarted_router(current.spec, None if is_rollback else requested)
     if is_rollback:
+        if refusal := rollback_refusal(current.spec, requested):
+            raise FailedPrecondition(refusal)
         spec = deepcopy(requested)
         resolve_networks(view, spec)
         check_allowed(view, spec)

@@ -15,7 +15,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import is_moving, volume_names
+from swarmlet.api.volumes import has_mounts, is_moving, volume_names
 from swarmlet.registry.reference import followed_tag
 from swarmlet.store.history import History
 
@@ -295,6 +295,7 @@ class Tables:
                 "node": lambda c: [c.spec.node_id],
                 "moving": lambda c: [True] if is_moving(c) else [],
                 "marks": lambda c: [True] if c.pending_marks or c.voided_marks else [],
+                "owner": lambda c: [(c.owner.service, c.owner.slot)] if c.HasField("owner") else [],
             },
         )
         self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)
@@ -385,13 +386,13 @@ def slot_key(task: pb.Task) -> SlotKey:
 
 
 def volumes_of(task: pb.Task) -> frozenset[str]:
-    """The named volumes that the task may write to."""
-    return frozenset(_written_by(task, pb.MOUNT_TYPE_VOLUME))
+    """The volumes that the task may write to, and that another task may mount too."""
+    return frozenset((*_written_by(task, pb.MOUNT_TYPE_VOLUME), *(v.name for v in task.unnamed_volumes)))
 
 
 def data_of(task: pb.Task) -> frozenset[str]:
     """The named volumes and the host's directories (by their paths) that the task may write to."""
-    if not task.spec.container_spec.mounts:
+    if not has_mounts(task):
         return frozenset()
     directories = _written_by(task, pb.MOUNT_TYPE_BIND)
     return volumes_of(task).union(path for path in directories if not _OF_THE_HOST.fullmatch(path))

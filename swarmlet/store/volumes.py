@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import VolumeKey, reported_mark, volume_keys
+from swarmlet.api.volumes import VolumeKey, has_mounts, reported_mark, volume_keys
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -37,7 +39,7 @@ def placement_of(view: Tables, task: pb.Task) -> pb.Placement:
 
 def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     """The volumes whose claims decide where the task runs. Tasks of global services never change nodes."""
-    if not task.slot or not task.spec.container_spec.mounts:
+    if not task.slot or not has_mounts(task):
         return []
     placement = placement_of(view, task)
     return [] if ignores_claims(placement) else volume_keys(task, placement)
@@ -62,6 +64,17 @@ def is_serving(view: Tables, task: pb.Task) -> bool:
     """Whether the task runs, and its node still says so."""
     node = view.nodes.get(task.node_id)
     return is_running(task) and node is not None and node.status.state == pb.NODE_STATE_READY
+
+
+def holders_of(view: Tables, name: str) -> list[pb.Node]:
+    """The nodes that have a volume of this name."""
+    return without_former(view.nodes.find("volume", name))
+
+
+def without_former(nodes: Sequence[pb.Node]) -> list[pb.Node]:
+    """The nodes, except those that are down while their host is up under a new id, as after a restore."""
+    up = {node.description.hostname for node in nodes if node.status.state == pb.NODE_STATE_READY}
+    return [n for n in nodes if n.status.state == pb.NODE_STATE_READY or n.description.hostname not in up]
 
 
 def can_mark(node: pb.Node) -> bool:
@@ -101,7 +114,9 @@ def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Nod
     return [each for each in nodes if each.id not in claimed]
 
 
-def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool) -> None:
+def write_claim(
+    tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool, owner: pb.UnnamedVolume | None = None
+) -> None:
     """Claims the volume for the node; the copy that was claimed before is then superseded.
 
     Always writes, so that a concurrent change of the claim conflicts.
@@ -111,7 +126,10 @@ def write_claim(tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: boo
     )
     claim = tx.get(pb.VolumeClaim, key.claim_id)
     if claim is None:
-        tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data))
+        owner = owner or next(
+            (each for each in node.description.volumes.unnamed if each.name == key.name), None
+        )
+        tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data, owner=owner))
         return
     with tx.edit(claim) as changed:
         changed.has_data = has_data or (claim.has_data and claim.spec == spec)

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import pty
 import subprocess
 import sys
 import tarfile
@@ -30,7 +31,7 @@ services:
     ports: ["{postgres.PORT}:5432"]
     volumes: ["data:/data"]
     deploy: {{update_config: {{monitor: 1s}}, restart_policy: {{delay: 1s}}}}
-    x-swarmlet: {{pin_volumes: true}}
+    x-swarmlet: {{pin_volumes: true, single_writer: true}}
 volumes: {{data: {{}}}}
 """
 
@@ -144,6 +145,64 @@ def test_database_moves_and_its_old_copy_stays_until_it_is_removed(shop):
     lab.until(lambda: shop.copies() == {target: "pinned"}, "one copy")
 
 
+def test_database_gets_no_second_server(shop):
+    lab, home = shop.lab, shop.home()
+    socket = Lab.load(lab.directory).layout.node(home).docker_socket
+    docker = ("exec", home, "--", "docker", "-H", f"unix://{socket}")
+
+    refusals = [
+        lab.swarmlet("service", "run", "shop_db", fails=True),
+        lab.swarmlet("service", "scale", "shop_db=2", fails=True),
+        lab.swarmlet("service", "update", "--dry-run", "--replicas", "2", "shop_db", fails=True),
+        lab.lab(*docker, "service", "scale", "shop_db=2", fails=True),
+    ]
+
+    assert all("is the single writer of volume shop_data" in refusal for refusal in refusals), refusals
+    assert "pg" in lab.swarmlet("service", "run", "shop_db", "busybox", "ls", "/data").split()
+    shop.assert_serves_all_rows_on(home)
+
+
+@pytest.mark.slow
+def test_single_writer_waits_for_a_replica_that_only_the_engine_knows(shop):
+    lab, home = shop.lab, shop.home()
+    docker = ("exec", home, "--", "docker")
+    label = "com.docker.swarm.task.name=shop_db.1.earlier"
+    options = ("-d", "--name", "earlier", "--label", label, "-v", "shop_data:/data", "postgres-test:1")
+    lab.lab(*docker, "run", *options, "/bin/busybox", "sleep", "600")
+
+    lab.swarmlet("service", "update", "--detach", "--force", "--update-order", "start-first", "shop_db")
+
+    def is_waiting():
+        ids = lab.swarmlet("service", "ps", "-q", "shop_db").split()
+        return "end of container shop_db.1.earlier" in lab.swarmlet("inspect", *ids)
+
+    lab.until(is_waiting, "the new task waiting")
+    lab.lab(*docker, "rm", "--force", "earlier")
+    shop.assert_serves_all_rows_on(home)
+
+
+@pytest.mark.slow
+def test_second_writer_without_the_flag_is_a_question_on_a_terminal_and_a_warning_elsewhere(shop):
+    lab = shop.lab
+    program = ("postgres-test:1", "/bin/busybox", "sh", "-c", "[ -e /d/x ] && exit; >/d/x; busybox sleep 600")
+    lab.create("files", "--pin-volumes", "--mount", "source=files,target=/d", *program)
+
+    def answered(answer, *words):
+        ours, theirs = pty.openpty()
+        os.write(ours, answer)
+        command = [sys.executable, "-m", "swarmlet", "-H", lab.host, "service", *words]
+        status = subprocess.run(command, stdin=theirs, stdout=theirs, stderr=theirs, timeout=60).returncode
+        os.close(theirs)
+        with os.fdopen(ours, "rb", buffering=0) as terminal:
+            return status, terminal.read(4096).count(b"can destroy a database")
+
+    assert "a second time on its volume files" in lab.swarmlet("service", "run", "files", errors=True)
+    assert answered(b"n\n", "run", "files") == answered(b"\n", "scale", "files=2") == (1, 1)
+    assert lab.replicas("files") == "1/1"
+    assert answered(b"y\n", "run", "files") == answered(b"y\n", "scale", "-d", "files=2") == (0, 1)
+    lab.swarmlet("service", "rm", "files")
+
+
 def an_archive(name, data=b"", **fields):
     entry, archive = tarfile.TarInfo(name), io.BytesIO()
     entry.size = len(data)
@@ -170,7 +229,7 @@ def test_volume_is_imported_and_exported_through_any_manager(shop, tmp_path):
         assert tar.getnames() == [".", "./one"]
         assert (tar.getmember("./one").uid, tar.extractfile("./one").read()) == (7, data)
     volumes = shop.lab.lab("exec", "manager3", "--", "docker", "volume", "ls", "-q").split()
-    assert set(volumes) <= {"photos", "shop_data"}
+    assert set(volumes) <= {"files", "photos", "shop_data"}
 
 
 @pytest.mark.slow

@@ -2023,6 +2023,7 @@ class Volume(_message.Message):
     SERVICES_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     IS_CURRENT_FIELD_NUMBER: _builtins.int
+    UNNAMED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_id: _builtins.str
     hostname: _builtins.str
@@ -2038,6 +2039,10 @@ class Volume(_message.Message):
 
     @_builtins.property
     def superseded(self) -> _objects_pb2.VolumeMark: ...
+    @_builtins.property
+    def unnamed(self) -> _objects_pb2.UnnamedVolume:
+        """Of a volume without a name: whose it is."""
+
     def __init__(
         self,
         *,
@@ -2049,10 +2054,11 @@ class Volume(_message.Message):
         services: _abc.Iterable[_builtins.str] | None = ...,
         superseded: _objects_pb2.VolumeMark | None = ...,
         is_current: _builtins.bool = ...,
+        unnamed: _objects_pb2.UnnamedVolume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "superseded", b"superseded"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "exists", b"exists", "hostname", b"hostname", "is_current", b"is_current", "name", b"name", "node_id", b"node_id", "services", b"services", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "exists", b"exists", "hostname", b"hostname", "is_current", b"is_current", "name", b"name", "node_id", b"node_id", "services", b"services", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2768,10 +2774,13 @@ class RunTaskRequest(_message.Message):
     INPUT_FIELD_NUMBER: _builtins.int
     ENTRYPOINT_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    ACCEPTS_SECOND_WRITER_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """A service, or one of its slots as in ServiceLogsRequest."""
     node: _builtins.str
     """A reference, as in GetNodeRequest; empty: the node with the service's data, or any."""
+    accepts_second_writer: _builtins.bool
+    """The user has accepted the warning about a second writer, so it is not repeated."""
     @_builtins.property
     def spec(self) -> _operations_pb2.ExecSpec:
         """The command takes the place of the service's arguments, not of its entrypoint."""
@@ -2790,10 +2799,11 @@ class RunTaskRequest(_message.Message):
         input: _operations_pb2.ExecInput | None = ...,
         entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         node: _builtins.str = ...,
+        accepts_second_writer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entrypoint", b"entrypoint", "input", b"input", "node", b"node", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_second_writer", b"accepts_second_writer", "entrypoint", b"entrypoint", "input", b"input", "node", b"node", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

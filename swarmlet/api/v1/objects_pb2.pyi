@@ -1000,26 +1000,78 @@ class VolumeInventory(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
+    UNNAMED_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def superseded(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeMark]: ...
+    @_builtins.property
+    def unnamed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
+        """Those of `names` that the engine has named, and that hold data or belong to a pinned service."""
+
     def __init__(
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
         is_complete: _builtins.bool = ...,
         superseded: _abc.Iterable[Global___VolumeMark] | None = ...,
+        unnamed: _abc.Iterable[Global___UnnamedVolume] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
+
+@_typing.final
+class UnnamedVolume(_message.Message):
+    """A volume that the engine made for a task: for a mount without a source, or a path that the image declares."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    IS_PINNED_FIELD_NUMBER: _builtins.int
+    HAS_DATA_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    target: _builtins.str
+    service: _builtins.str
+    slot: _builtins.int
+    is_pinned: _builtins.bool
+    has_data: _builtins.bool
+    size_bytes: _builtins.int
+    """When its task ended."""
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp:
+        """When the last container that has it was created."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        target: _builtins.str = ...,
+        service: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        is_pinned: _builtins.bool = ...,
+        has_data: _builtins.bool = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_data", b"has_data", "is_pinned", b"is_pinned", "name", b"name", "service", b"service", "since", b"since", "size_bytes", b"size_bytes", "slot", b"slot", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnnamedVolume: _TypeAlias = UnnamedVolume  # noqa: Y015
 
 @_typing.final
 class VolumeMark(_message.Message):
@@ -2001,19 +2053,23 @@ class ContainerStatus(_message.Message):
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
+    UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
+    @_builtins.property
+    def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     def __init__(
         self,
         *,
         container_id: _builtins.str = ...,
         pid: _builtins.int = ...,
         exit_code: _builtins.int = ...,
+        unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "pid", b"pid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2273,6 +2329,7 @@ class Task(_message.Message):
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
+    UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
     ROLLBACK_IMAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2337,6 +2394,10 @@ class Task(_message.Message):
         that status. What an update's delay and monitor are measured from.
         """
 
+    @_builtins.property
+    def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
+        """Those that it takes over from its slot, and those that it has made for it. From feature level 4 on."""
+
     def __init__(
         self,
         *,
@@ -2365,12 +2426,13 @@ class Task(_message.Message):
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
+        unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         one_off: Global___OneOff.ValueType = ...,
         rollback_image: _builtins.str | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
@@ -2955,6 +3017,7 @@ class VolumeClaim(_message.Message):
     MOVE_FIELD_NUMBER: _builtins.int
     PENDING_MARKS_FIELD_NUMBER: _builtins.int
     VOIDED_MARKS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
@@ -2974,6 +3037,10 @@ class VolumeClaim(_message.Message):
     def voided_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of marks to remove from the claimed copy: a user forced the claim, or the move failed."""
 
+    @_builtins.property
+    def owner(self) -> Global___UnnamedVolume:
+        """Of a volume without a name: the slot whose tasks mount it, and where."""
+
     def __init__(
         self,
         *,
@@ -2986,10 +3053,11 @@ class VolumeClaim(_message.Message):
         move: Global___VolumeMove | None = ...,
         pending_marks: _abc.Iterable[Global___PendingVolumeMark] | None = ...,
         voided_marks: _abc.Iterable[_builtins.str] | None = ...,
+        owner: Global___UnnamedVolume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "move", b"move", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1359,6 +1359,7 @@ class Placement(_message.Message):
     STICKY_VOLUMES_FIELD_NUMBER: _builtins.int
     PIN_VOLUMES_FIELD_NUMBER: _builtins.int
     STICKY_WAIT_NS_FIELD_NUMBER: _builtins.int
+    SINGLE_WRITER_FIELD_NUMBER: _builtins.int
     max_replicas: _builtins.int
     sticky_volumes: _builtins.bool
     """A task goes where the last one of its slot ran, and its volumes are, if that node can run it."""
@@ -1368,6 +1369,10 @@ class Placement(_message.Message):
     """
     sticky_wait_ns: _builtins.int
     """How long a task with sticky volumes waits for a node that is down, drained or paused; absent: 5 min."""
+    single_writer: _builtins.bool
+    """No two tasks of the service write to one local volume. Absent: that gets a warning. False: it is intended.
+    From feature level 4 on.
+    """
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1384,17 +1389,22 @@ class Placement(_message.Message):
         sticky_volumes: _builtins.bool = ...,
         pin_volumes: _builtins.bool | None = ...,
         sticky_wait_ns: _builtins.int | None = ...,
+        single_writer: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_sticky_wait_ns", b"_sticky_wait_ns", "pin_volumes", b"pin_volumes", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_single_writer", b"_single_writer", "_sticky_wait_ns", b"_sticky_wait_ns", "pin_volumes", b"pin_volumes", "single_writer", b"single_writer", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_sticky_wait_ns", b"_sticky_wait_ns", "constraints", b"constraints", "max_replicas", b"max_replicas", "pin_volumes", b"pin_volumes", "platforms", b"platforms", "preferences", b"preferences", "sticky_volumes", b"sticky_volumes", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes", "_single_writer", b"_single_writer", "_sticky_wait_ns", b"_sticky_wait_ns", "constraints", b"constraints", "max_replicas", b"max_replicas", "pin_volumes", b"pin_volumes", "platforms", b"platforms", "preferences", b"preferences", "single_writer", b"single_writer", "sticky_volumes", b"sticky_volumes", "sticky_wait_ns", b"sticky_wait_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pin_volumes: _TypeAlias = _typing.Literal["pin_volumes"]  # noqa: Y015
     _WhichOneofArgType__pin_volumes: _TypeAlias = _typing.Literal["_pin_volumes", b"_pin_volumes"]  # noqa: Y015
+    _WhichOneofReturnType__single_writer: _TypeAlias = _typing.Literal["single_writer"]  # noqa: Y015
+    _WhichOneofArgType__single_writer: _TypeAlias = _typing.Literal["_single_writer", b"_single_writer"]  # noqa: Y015
     _WhichOneofReturnType__sticky_wait_ns: _TypeAlias = _typing.Literal["sticky_wait_ns"]  # noqa: Y015
     _WhichOneofArgType__sticky_wait_ns: _TypeAlias = _typing.Literal["_sticky_wait_ns", b"_sticky_wait_ns"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__pin_volumes) -> _WhichOneofReturnType__pin_volumes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__single_writer) -> _WhichOneofReturnType__single_writer | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sticky_wait_ns) -> _WhichOneofReturnType__sticky_wait_ns | None: ...
 

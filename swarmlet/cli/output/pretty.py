@@ -216,6 +216,8 @@ def _placement(placement: pb.Placement) -> Iterator[str]:
         yield f" Sticky Wait:   {format_duration(placement.sticky_wait_ns)}"
     if placement.HasField("pin_volumes"):
         yield f" Pin Volumes:   {str(placement.pin_volumes).lower()}"
+    if placement.HasField("single_writer"):
+        yield f" Single Writer:   {str(placement.single_writer).lower()}"
 
 
 def _restart(policy: pb.RestartPolicy) -> Iterator[str]:

@@ -9,6 +9,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.control.resources.services import Services
+from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.store.tables import Tables
@@ -26,6 +27,7 @@ class Previews(Services):
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
         """Raises InvalidArgument, and FailedPrecondition while a volume of a service is being moved."""
         response = pb.PreviewServicesResponse()
+        earlier: list[pb.ServiceSpec] = []
         for spec in request.specs:
             fill_defaults(spec)
             found = response.services.add(name=spec.name)
@@ -39,7 +41,13 @@ class Previews(Services):
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
                 validate_service_spec(spec)
-            found.warnings.extend(self._warnings(spec, None if current is None else current.spec))
+            before = None if current is None else current.spec
+            warnings = [
+                *self._warnings(spec, before),
+                *sharing_warnings(self.store.view, spec, before, earlier),
+            ]
+            found.warnings.extend(dict.fromkeys(warnings))
+            earlier.append(spec)
         unplaced = await self.try_placement(self.store.view, request, self.now())
         for found in response.services:
             found.is_tried = found.name in unplaced

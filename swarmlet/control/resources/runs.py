@@ -20,7 +20,8 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, U
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.ids import new_id
 from swarmlet.api.privileges import requested_privileges
-from swarmlet.api.taskstate import is_terminal, is_to_run
+from swarmlet.api.taskstate import is_occupying, is_terminal, is_to_run
+from swarmlet.api.writers import rerun_refusal, rerun_warning
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_named, find_node, find_slot
 from swarmlet.control.validation.privileges import check_privileges
@@ -79,6 +80,11 @@ class Runs:
                 async for output in outputs:
                     started = True
                     yield output
+                    task = self._store.view.tasks.get(created_id) if output.HasField("started") else None
+                    if task is not None and (
+                        warning := _second_writer_warning(self._store.view, first, task)
+                    ):
+                        yield pb.ExecOutput(stderr=f"WARNING: {warning}\n".encode())
         except FailedPrecondition as error:
             code = None if started else _exit_code_of(error.message)
             if code is None:
@@ -117,6 +123,8 @@ class Runs:
         task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, self._now())
         container, spec = task.spec.container_spec, request.spec
         has_command = bool(spec.command or request.entrypoint)
+        if not has_command and (refusal := rerun_refusal(service.spec)):
+            raise FailedPrecondition(refusal)
         step = pb.PreStartStep(
             command=request.entrypoint,
             args=spec.command if has_command else container.args,
@@ -208,6 +216,17 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
             raise NotFound(f"no such service: {reference}") from None
     newest = max(tasks, key=lambda t: (is_to_run(t.desired_state), t.created_at.ToNanoseconds()))
     return find_named(view.services, newest.service_id), newest
+
+
+def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:
+    """Empty unless the task repeats the service's own command beside one of its other tasks."""
+    service = view.services.get(task.service_id)
+    if service is None or request.spec.command or request.entrypoint or request.accepts_second_writer:
+        return ""
+    is_beside = any(
+        t.node_id == task.node_id and is_occupying(t) for t in view.tasks.find("service", service.id)
+    )
+    return rerun_warning(service.spec) if is_beside else ""
 
 
 def _exit_code_of(error: str) -> int | None:

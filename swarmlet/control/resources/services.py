@@ -9,7 +9,13 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import constraint_warnings
 from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import DEFERRED_DATA_LEVEL, DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
+from swarmlet.api.features import (
+    DEFERRED_DATA_LEVEL,
+    DEPLOYMENTS_LEVEL,
+    IPV6_PORTS_LEVEL,
+    VOLUME_SAFEGUARDS_LEVEL,
+    require_feature,
+)
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
@@ -21,6 +27,7 @@ from swarmlet.api.revision import (
     revision_digest,
     without_version_ids,
 )
+from swarmlet.api.writers import rollback_refusal, single_writer_refusal
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import invent_name
@@ -33,7 +40,8 @@ from swarmlet.control.resources.revisions import (
     spec_of_revision,
 )
 from swarmlet.control.resources.routes import interruption_warnings
-from swarmlet.control.resources.volumes import check_volumes_stay, require_claims, unpinned_warnings
+from swarmlet.control.resources.volume_warnings import data_warnings
+from swarmlet.control.resources.volumes import check_volumes_stay, require_claims
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
@@ -169,7 +177,7 @@ class Services(ControlBase):
         """Warnings about settings that are accepted, but will not do what the user expects."""
         template = spec.task_template
         return [
-            *unpinned_warnings(self.store.view, spec, before),
+            *data_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
@@ -211,6 +219,8 @@ class Services(ControlBase):
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
         previous = spec or deepcopy(current.previous_spec)
+        if refusal := rollback_refusal(current.spec, previous):
+            raise FailedPrecondition(refusal)
         if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):
             raise NotFound(f"service {current.spec.name} cannot be rolled back: {gone}")
         resolve_networks(view, previous)
@@ -377,11 +387,15 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
 
 
 def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises FailedPrecondition for settings that a manager of the swarm could not carry out."""
+    """Raises FailedPrecondition for settings that the swarm could not carry out, at its level or at all."""
     if any(is_ipv6_only(p) and p.publish_mode == pb.PUBLISH_MODE_INGRESS for p in spec.endpoint_spec.ports):
         require_feature("publishing a port on an IPv6 address", IPV6_PORTS_LEVEL, view.feature_level)
     if spec.task_template.placement.pin_volumes:
         require_claims(view)
+    if spec.task_template.placement.single_writer:
+        require_feature("--single-writer", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
+        if refusal := single_writer_refusal(spec):
+            raise FailedPrecondition(refusal)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
     backups.check_service(view, spec)

@@ -10,8 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, S
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import VolumeKey
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
-from swarmlet.control.references import find_node
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
@@ -46,7 +45,7 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
     """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
     copies = copies_of(view, key_of(name).name)
     if reference:
-        return find_node(view, reference, own_id=own_id).id
+        return find_host(view, reference, own_id=own_id).id
     claimed = [copy for copy in copies if copy.HasField("claim")]
     meant = claimed if claimed and uses_claim else copies
     if not meant:
@@ -77,7 +76,7 @@ async def import_volume(
     check_not_moving(view, key.name)
     if not first.node:
         raise InvalidArgument("choose the volume's node with --node")
-    node = find_node(view, first.node, own_id=own_id)
+    node = find_host(view, first.node, own_id=own_id)
 
     async def inputs() -> AsyncIterator[pb.ExecInput]:
         async for request in requests:

@@ -12,15 +12,15 @@ from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import NAME_LENGTH_MAX, VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.references import find_node
 from swarmlet.control.resources.volume_calls import call_node
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of, require_claims
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
     can_mark,
     claim_of,
     claimed_keys,
+    holders_of,
     is_superseded,
     placement_of,
     users_of,
@@ -44,14 +44,14 @@ async def move_volume(
         await store.update(lambda transaction: _cancel(transaction, key), operation_id=request.operation_id)
     elif store.operation_index(request.operation_id) is None:
         require_claims(view)
-        target = find_node(view, request.node, own_id=own_id)
+        target = find_host(view, request.node, own_id=own_id)
         source = _check(view, key, target)
         move = await _survey(view, agents, key, source, target)
         move.operation_id = request.operation_id
         move.id = move.id or request.operation_id
 
         def begin(transaction: Transaction) -> None:
-            if _check(view, key, find_node(view, target.id, own_id=own_id)).id != source.id:
+            if _check(view, key, find_host(view, target.id, own_id=own_id)).id != source.id:
                 raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
             write_claim(transaction, key, source, has_data=True)
             _store_move(transaction, key, move)
@@ -190,7 +190,7 @@ def _objection(
 
 def _source(view: Tables, key: VolumeKey) -> pb.Node:
     claim = claim_of(view, key)
-    holders = view.nodes.find("volume", key.name)
+    holders = holders_of(view, key.name)
     current = [node for node in holders if not is_superseded(view, key.name, node)] or holders
     ids = [claim.spec.node_id] if claim is not None else [node.id for node in current]
     if len(ids) > 1:

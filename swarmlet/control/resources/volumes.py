@@ -1,15 +1,20 @@
-"""Local volumes: listed for the whole swarm, claimed and released; and the warnings that concern them."""
+"""Local volumes: listed for the whole swarm, claimed and released; and the warnings about those of a node."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.api.volumes import NAME, SHARED, VolumeKey, describe_mark, is_moving, local_mounts, volume_names
+from swarmlet.api.volumes import (
+    NAME,
+    SHARED,
+    VolumeKey,
+    describe_mark,
+    describe_volumes,
+    is_moving,
+    volume_names,
+)
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_node
@@ -18,12 +23,14 @@ from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
     claim_of,
+    holders_of,
     is_pinned,
     is_serving,
     is_superseded,
     marks_of,
     placement_of,
     users_of,
+    without_former,
     write_claim,
 )
 
@@ -35,7 +42,7 @@ class Volumes(ControlBase):
     async def list_volumes(self, request: pb.ListVolumesRequest) -> pb.ListVolumesResponse:
         view = self.store.view
         desired = filters.read_filters(request.filters, _FILTERS)
-        nodes = {find_node(view, each, own_id=self.consensus.node_id).id for each in desired.get("node", ())}
+        nodes = {find_host(view, each, own_id=self.consensus.node_id).id for each in desired.get("node", ())}
         names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
         response = pb.ListVolumesResponse()
         async for name in in_turns(
@@ -52,7 +59,7 @@ class Volumes(ControlBase):
             view = transaction.view
             require_claims(view)
             check_not_moving(view, key.name)
-            node = find_node(view, request.node, own_id=self.consensus.node_id)
+            node = find_host(view, request.node, own_id=self.consensus.node_id)
             _check_claim(view, key, node, is_forced=request.force)
             elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
             warnings[:] = [
@@ -119,11 +126,16 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         node_id: pb.Volume(name=name, node_id=node_id, hostname=claim.spec.hostname, claim=claim)
         for node_id, claim in claims.items()
     }
-    for node in view.nodes.find("volume", name):
+    for node in holders_of(view, name):
         copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
         copy.hostname, copy.exists = view.hostname(node.id), True
+        for unnamed in (each for each in node.description.volumes.unnamed if each.name == name):
+            copy.unnamed.CopyFrom(unnamed)
         if marks := marks_of(view, name, node):
             copy.superseded.CopyFrom(marks[0])
+    for copy in copies.values():
+        if copy.claim.HasField("owner"):
+            copy.unnamed.MergeFrom(copy.claim.owner)
     unmarked = [copy for copy in copies.values() if not copy.HasField("superseded")]
     for copy in unmarked:
         copy.is_current = copy.exists and (copy.HasField("claim") or len(unmarked) == 1 < len(copies))
@@ -134,6 +146,12 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
             if (is_occupying(task) or is_desired(task)) and task.service_name not in user.services:
                 user.services.append(task.service_name)
     return sorted(copies.values(), key=lambda copy: (copy.hostname, copy.node_id))
+
+
+def find_host(view: Tables, reference: str, *, own_id: str) -> pb.Node:
+    """Like `find_node`, but the hostname of a host that has joined again means its present node."""
+    namesakes = without_former(view.nodes.find("hostname", reference))
+    return namesakes[0] if len(namesakes) == 1 else find_node(view, reference, own_id=own_id)
 
 
 def check_not_moving(view: Tables, name: str) -> None:
@@ -156,27 +174,6 @@ def require_claims(view: Tables) -> None:
     require_feature("pinning volumes", VOLUME_CLAIMS_LEVEL, view.feature_level)
 
 
-def unpinned_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
-    """One warning if the service begins to write to local volumes that its tasks may leave behind."""
-    placement = spec.task_template.placement
-    known = {mount.source for mount in local_mounts(before.task_template)} if before is not None else set()
-    names = [
-        mount.source
-        for mount in local_mounts(spec.task_template)
-        if not mount.read_only and mount.source not in known and not claim_of(view, VolumeKey(mount.source))
-    ]
-    is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
-    if not names or is_decided or spec.mode.WhichOneof("mode") not in ("replicated", "replicated_job"):
-        return []
-    if placement.constraints and sum(node_matches(placement.constraints, node) for node in view.nodes) <= 1:
-        return []
-    return [
-        f"service {spec.name} writes to the local {_volumes(names)}: a task that starts on another node "
-        "gets an empty one. To keep tasks with their data, use --pin-volumes (pin_volumes: true below "
-        'x-swarmlet), or "swarmlet swarm update --pin-volumes" for all services'
-    ]
-
-
 def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> list[str]:
     """Names the volumes on a node that is drained or removed, and what becomes of their tasks."""
     claimed = {c.spec.name for c in view.volume_claims.find("node", node.id) if not c.spec.released}
@@ -190,9 +187,9 @@ def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> li
         else 'wait until it is active again; "swarmlet volume move" takes the data to another node'
     )
     sentences = (
-        (claimed, f"the node has the pinned {_volumes(claimed)}, whose tasks {wait}"),
-        (used, f"the node has the {_volumes(used)}, whose tasks start elsewhere without their data"),
-        (others, f"the node has the {_volumes(others)}, which no task has to leave"),
+        (claimed, f"the node has the pinned {describe_volumes(claimed)}, whose tasks {wait}"),
+        (used, f"the node has the {describe_volumes(used)}, whose tasks start elsewhere without their data"),
+        (others, f"the node has the {describe_volumes(others)}, which no task has to leave"),
     )
     return [sentence for names, sentence in sentences if names]
 
@@ -220,7 +217,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
         )
     inventory = node.description.volumes
     if inventory.is_complete and key.name not in inventory.names and view.nodes.count("volume", key.name):
-        holders = ", ".join(sorted(view.hostname(each.id) for each in view.nodes.find("volume", key.name)))
+        holders = ", ".join(sorted(view.hostname(each.id) for each in holders_of(view, key.name)))
         raise FailedPrecondition(
             f"volume {key.name} is not on {hostname}, but on {holders}; with --force, tasks start on "
             f"{hostname} with an empty one"
@@ -235,9 +232,3 @@ def key_of(name: str, replica: int = SHARED) -> VolumeKey:
 
 def _of_replica(key: VolumeKey) -> str:
     return "" if key.replica == SHARED else f" for replica {key.replica}"
-
-
-def _volumes(names: Collection[str]) -> str:
-    shown = sorted(names)[:_NAMES_MAX]
-    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-    return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"

@@ -14,6 +14,7 @@ function copies() {
   for (const node of all("node").values()) {
     const marks = new Map(Object.entries(node.superseded));
     for (const name of node.volumes) Object.assign(copy(name, node.id, node.name), { exists: true, superseded: marks.get(name) });
+    for (const unnamed of node.unnamed) copy(unnamed.name, node.id, node.name).unnamed = unnamed;
   }
   for (const claim of all("volume_claim").values()) {
     for (const row of claim.supersedes.map((node) => found.get(`${node}/${claim.name}`))) if (row) row.superseded ??= "superseded";
@@ -103,7 +104,7 @@ function move({ claim }) {
 function VolumeTable({ rows, without, empty }) {
   const { at, errors = [] } = sizes.value;
   const columns = [
-    ["Volume", (row) => row.name],
+    ["Volume", (row) => (row.unnamed ? html`<span title=${row.name}>${row.name.slice(0, 12)}</span> <span class="quiet">${row.unnamed.target} of ${row.unnamed.service}</span>` : row.name)],
     ["Node", (row) => (all("node").has(row.node) ? html`<a href=${href("nodes", row.node)}>${row.hostname}</a>` : row.hostname)],
     ["Used by", (row) => html`<${Services} rows=${[...row.users]} />`, "wide"],
     ["Claim", (row) => html`<${Claim} row=${row} />`],
@@ -130,7 +131,7 @@ export function ServiceVolumes({ service, tasks }) {
 export function VolumeList() {
   const [filter, setFilter] = useQuery("filter");
   const rows = copies().filter((row) => matches(filter, row.name, row.hostname, ...[...row.users].map((user) => user.name)));
-  return html`<${Page} title="Volumes" about="Named local volumes. Those of one name on several nodes each have their own data." actions=${html`<${Measure} />`} />
+  return html`<${Page} title="Volumes" about="Local volumes. Those of one name on several nodes each have their own data." actions=${html`<${Measure} />`} />
     <div class="tools"><${Filter} what="volumes" value=${filter} onInput=${setFilter} /></div>
-    <${VolumeTable} rows=${rows} empty=${filter ? "No volume matches." : "No node has a named local volume."} />`;
+    <${VolumeTable} rows=${rows} empty=${filter ? "No volume matches." : "No node has a local volume."} />`;
 }

@@ -22,6 +22,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_desired, is_terminal
+from swarmlet.api.writers import rollback_refusal
 from swarmlet.control.resources.revisions import network_names, rejoin_networks, revisions_of
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
@@ -393,6 +394,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         or _missing(tx.view, previous)
         or spec_refusal(tx.view.cluster(), previous)
         or route_conflict(tx.view, previous)
+        or rollback_refusal(service.spec, previous)
     )
     with acting_as(controller("auto-rollback")), tx.edit(service) as changed:
         if obstacle:

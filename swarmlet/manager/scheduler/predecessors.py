@@ -44,7 +44,7 @@ def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
     if task.takes_place_of or not is_exclusive(task):
         return task.takes_place_of
     old = predecessor_of(view, task)
-    placed = pb.Task(node_id=node_id, spec=task.spec)
+    placed = pb.Task(node_id=node_id, spec=task.spec, unnamed_volumes=task.unnamed_volumes)
     return old.id if old is not None and exclude_each_other(old, placed) else ""
 
 

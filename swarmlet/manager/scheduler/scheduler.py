@@ -8,13 +8,14 @@ The cost of a pass depends on the tasks that wait and the nodes, not on the task
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.api.volumes import VolumeKey, local_mounts, volume_names
+from swarmlet.api.volumes import VolumeKey, has_mounts, local_mounts, volume_names
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
@@ -30,6 +31,7 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
 from swarmlet.store.volumes import claimed_keys, placement_of
 from swarmlet.store.watch import Change
 from swarmlet.util.quantities import format_duration
@@ -53,10 +55,14 @@ class Scheduler:
             return [KEY] if change.differs(lambda cluster: cluster.spec.orchestration.pin_volumes) else []
         if isinstance(value, pb.Service):
             # Waiting tasks follow the placement that the service has now.
-            return [KEY] if local_mounts(value.spec.task_template) else []
+            is_repinned = change.differs(lambda service: service.spec.task_template.placement.pin_volumes)
+            return [KEY] if is_repinned or local_mounts(value.spec.task_template) else []
         if isinstance(value, pb.Task):
             is_waiting = change.new is not None and value.status.state == pb.TASK_STATE_PENDING
-            return [KEY] if is_waiting or _left_its_node(change) else []
+            is_awaited = bool(value.unnamed_volumes) and change.differs(
+                lambda task: len(task.unnamed_volumes)
+            )
+            return [KEY] if is_waiting or is_awaited or _left_its_node(change) else []
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -92,11 +98,22 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     yield from p.node_set.refresh(p.view)
     for group in _alike(waiting):
         others = []
-        for task in group:
+        for task in _with_inherited(p.view, group):
             if not (yield from _send_home(p, task)):
                 others.append(task)
         yield from _place(p, others)
         yield None
+
+
+def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
+    """The tasks, each with its slot's unnamed volumes; none whose slot has one that awaits its claim."""
+    for task in tasks:
+        if not keeps_unnamed(view, task):
+            yield task
+        elif not any(map(unadopted, view.tasks.find("slot", slot_key(task)))):
+            heir = deepcopy(task)
+            heir.unnamed_volumes.extend(inherited_by(view, task))
+            yield heir
 
 
 def _left_its_node(change: Change) -> bool:
@@ -120,7 +137,7 @@ def _alike(waiting: list[pb.Task]) -> list[list[pb.Task]]:
 
 def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     """Places the task on the node with its volumes, or lets it wait for them; False if any node will do."""
-    if not task.spec.container_spec.mounts:
+    if not has_mounts(task):
         return False
     binding = p.bindings.of(task)
     yield None
@@ -250,6 +267,7 @@ def _assign(
     with tx.edit(task) as changed:
         changed.node_id = node.id
         changed.left_volumes_on = left_volumes_on
+        changed.unnamed_volumes.extend(reservation.task.unnamed_volumes)
         changed.takes_place_of = takes_place_of
         changed.assigned_generic_resources.extend(reservation.generic)
         changed.status.state = pb.TASK_STATE_ASSIGNED

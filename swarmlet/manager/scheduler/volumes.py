@@ -25,6 +25,7 @@ from swarmlet.store.volumes import (
     marks_of,
     placement_of,
     users_of,
+    without_former,
     write_claim,
 )
 
@@ -135,14 +136,7 @@ class Bindings:
             return serving.pop()
         ids = {node.id for node in view.nodes.find("volume", key.name)} | {user.node_id for user in users}
         ids -= {released_id, *self.taken_nodes(key)}
-        holders = [node for node_id in ids if (node := view.nodes.get(node_id)) is not None]
-        # After a restore, a host is there twice.
-        up = {node.description.hostname for node in holders if node.status.state == pb.NODE_STATE_READY}
-        holders = [
-            node
-            for node in holders
-            if node.status.state == pb.NODE_STATE_READY or node.description.hostname not in up
-        ]
+        holders = without_former([node for node in map(view.nodes.get, ids) if node is not None])
         old = [node for node in holders if is_superseded(view, key.name, node)]
         holders = [node for node in holders if node not in old]
         # Beside the claims of other replicas, a superseded copy is one that they left behind.

@@ -20,6 +20,7 @@ from swarmlet.runtime.task_files import TaskFile
 OWNER_LABEL: Final = "io.swarmlet.owner"
 SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
 TASK_ID_LABEL: Final = "com.docker.swarm.task.id"
+TASK_NAME_LABEL: Final = "com.docker.swarm.task.name"
 
 Json = dict[str, Any]
 
@@ -79,7 +80,7 @@ def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
     return {
         "com.docker.swarm.task": "",
         TASK_ID_LABEL: task.id,
-        "com.docker.swarm.task.name": container_name(task),
+        TASK_NAME_LABEL: container_name(task),
         "com.docker.swarm.node.id": task.node_id,
         SERVICE_ID_LABEL: task.service_id,
         "com.docker.swarm.service.name": task.service_name,

@@ -15,6 +15,7 @@ from typing import Any
 import structlog
 from docker import APIClient
 
+from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.engine import Engine
@@ -23,9 +24,11 @@ from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
 from swarmlet.runtime.docker.disk import EngineDisk
 from swarmlet.runtime.docker.images import Images
 from swarmlet.runtime.docker.info import Confinement, confinement_of
+from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks import EngineNetworks
 from swarmlet.runtime.docker.socket import ApiSockets
+from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
 
@@ -94,6 +97,8 @@ class Containers:
             url, labels={OWNER_LABEL: owner}, event=self._on_event, connected=self._on_connected
         )
         self.networks = EngineNetworks(self.engine, owner)
+        self.inventory = Inventory(self.engine)
+        self.unnamed_volumes = UnnamedVolumes(self.engine, self.inventory)
         self.files = TaskFiles(owner)
         self.images = Images(self.engine)
         self.disk = EngineDisk(self._described)
@@ -151,18 +156,23 @@ class Containers:
             del self._unsure[next(iter(self._unsure))]
 
     async def remove(self, task_id: str) -> None:
-        """Kills and removes the container, with its anonymous volumes and its files."""
+        """Kills and removes the container, with its files, and its unnamed volumes unless they hold data."""
         if task_id in self._unsure:
             await self._find_unsure()
             if task_id in self._unsure:
                 self._unsure[task_id] = True
         container = self._containers.get(task_id)
         if container is not None and not container.gone.is_set():
-            await self.engine.call_unless_done(APIClient.remove_container, container.id, force=True, v=True)
+            await self.unnamed_volumes.remove_container(container.id, container.inspected)
             container.vanished()
         await asyncio.to_thread(self.files.remove, task_id)
         self._containers.pop(task_id, None)
         self.cleanup.ended_tasks.discard(task_id)
+
+    def report_data(self, task: pb.Task, container: Container) -> None:
+        """Reports the unnamed volumes that an ended container has written to; that may take a while."""
+        if container.inspected.get("Mounts"):
+            self._background.begin(self.unnamed_volumes.report_data(task, container.inspected))
 
     async def end_for_good(self, container: Container) -> None:
         """Kills the container if it runs, and bars later starts. Raises EngineUnavailable, EngineRefused."""

@@ -1,4 +1,4 @@
-"""The named local volumes that an engine has, kept current for the node's description.
+"""The local volumes that an engine has, kept current for the node's description.
 
 Listed apart from the rest of the description: a volume plugin that hangs holds up the engine's list.
 """
@@ -6,7 +6,6 @@ Listed apart from the rest of the description: a volume plugin that hangs holds 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 
@@ -16,12 +15,12 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
-from swarmlet.api.volumes import is_local
+from swarmlet.api.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
-from swarmlet.runtime.docker.volume_files import read_mark
+from swarmlet.runtime.docker.volume_files import is_pinned, read_mark, read_record
 
 NAMES_BYTES_MAX = 32 << 10
-ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+UNNAMED_BYTES_MAX = 64 << 10
 _FIRST_LIST_TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
 
@@ -55,6 +54,9 @@ class Inventory:
         if self._current != before:
             self._changed()
 
+    def _is_reported(self, name: str) -> bool:
+        return not ANONYMOUS.fullmatch(name) or name in self._current.names
+
     async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
         """Lists the volumes again whenever one is made or removed, until it is cancelled.
 
@@ -70,7 +72,7 @@ class Inventory:
                         if event is not None and event.get("Type") == "network":
                             if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
                                 changed()
-                        elif event is None or not ANONYMOUS.fullmatch(event["Actor"]["ID"]):
+                        elif event is None or self._is_reported(event["Actor"]["ID"]):
                             await self.refresh()
                         if event is None:
                             await connected()
@@ -87,7 +89,7 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
         if not ANONYMOUS.fullmatch(volume["Name"])
         and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
     ]
-    inventory, size_bytes = pb.VolumeInventory(), 0
+    inventory, size_bytes = _unnamed(volumes), 0
     for name, mark in sorted(found, key=lambda each: (each[1] is None, each[0])):
         size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
         if size_bytes > NAMES_BYTES_MAX:
@@ -96,4 +98,19 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
         if mark is not None:
             inventory.superseded.append(mark)
     inventory.is_complete = True
+    return inventory
+
+
+def _unnamed(volumes: list[Json]) -> pb.VolumeInventory:
+    """Those without a name that hold data or belong to a pinned service. Blocks."""
+    inventory = pb.VolumeInventory()
+    for volume in sorted((v for v in volumes if ANONYMOUS.fullmatch(v["Name"])), key=lambda v: v["Name"]):
+        record, _ = read_record(volume)
+        if not (record is not None and record.has_data) and not is_pinned(volume):
+            continue
+        if inventory.ByteSize() > UNNAMED_BYTES_MAX:
+            break
+        inventory.names.append(volume["Name"])
+        inventory.unnamed.extend(filter(None, [record]))
+        inventory.superseded.extend(filter(None, [read_mark(volume)]))
     return inventory

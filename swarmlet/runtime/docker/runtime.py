@@ -53,18 +53,19 @@ from swarmlet.runtime.docker.execution import attach, begin_command, run_command
 from swarmlet.runtime.docker.hosts_file import hidden
 from swarmlet.runtime.docker.images import lacks_image
 from swarmlet.runtime.docker.info import described, managed_plugins, reported_by_engine
-from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker.recovery import NetworkRecovery
 from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.docker.transfers import Transfers
-from swarmlet.runtime.docker.volumes import reconcile_volumes, reject_superseded
+from swarmlet.runtime.docker.unnamed_volumes import reported, with_inherited
+from swarmlet.runtime.docker.volumes import other_writer, reconcile_volumes, reject_superseded
 from swarmlet.util.task_set import first_of, to_the_end
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
+_OTHER_WRITER_POLL_SECONDS = 0.5
 _KILL_SECONDS = 10.0
 """How long a killed container may take to end before it is looked at and killed again."""
 
@@ -83,8 +84,7 @@ class DockerRuntime(Containers):
         super().__init__(url, owner=owner)
         self.hostname = hostname
         self.guests = StandaloneNetworks(self.engine, self.networks)
-        self._inventory = Inventory(self.engine)
-        self._transfers = Transfers(self.engine, self._inventory, owner)
+        self._transfers = Transfers(self.engine, self.inventory, self.unnamed_volumes, owner)
         self.recovery = NetworkRecovery(self)
         self.networks.offer_changed = self.recovery.check_engine
         self.balancer = ""
@@ -104,7 +104,7 @@ class DockerRuntime(Containers):
 
     def follow_volumes(self, changed: Callable[[], None]) -> None:
         """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
-        self._background.begin(self._inventory.follow(changed, self._transfers.remove_leftovers))
+        self._background.begin(self.inventory.follow(changed, self._transfers.remove_leftovers))
 
     def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
         """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
@@ -132,7 +132,7 @@ class DockerRuntime(Containers):
                 memory_bytes=info["MemTotal"],
                 generic_resources=reported_by_engine(info.get("GenericResources") or ()),
             ),
-            volumes=await self._inventory.current(),
+            volumes=await self.inventory.current(),
             disk=self.disk.reported,
             engine=pb.EngineDescription(
                 engine_version=info["ServerVersion"],
@@ -233,6 +233,8 @@ class DockerController(Controller):
             if container is None:
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
+                container.saw(await self._runtime.engine.inspect(container.id))
+                await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
 
@@ -244,6 +246,7 @@ class DockerController(Controller):
         try:
             if not container.is_running and not container.ended.is_set():
                 with _engine_errors(TaskFailed):
+                    await self._until_only_writer()
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
                 with _engine_errors(TaskFailed, "starting container failed: "):
                     await self._act(self._started(container))
@@ -256,6 +259,15 @@ class DockerController(Controller):
                 container.host_address = await self._runtime.networks.host_address(container.id)
         if container.health:
             await self._until_healthy(container)
+
+    async def _until_only_writer(self) -> None:
+        if not self._task.spec.placement.single_writer or self._task.one_off:
+            return
+        while name := await other_writer(self._runtime.engine, self._task):
+            self._progress(f"waiting for the end of container {name}, which writes to its volume")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
+                raise TaskFailed("task: stopped before it was started")
 
     async def _started(self, container: Container) -> None:
         async with contextlib.AsyncExitStack() as meanwhile:
@@ -308,6 +320,8 @@ class DockerController(Controller):
         self._runtime.cleanup.task_ended(
             self._task.id, container.inspected.get("Image", "") if container else ""
         )
+        if container is not None:
+            self._runtime.report_data(self._task, container)
         await asyncio.to_thread(self._runtime.files.remove, self._task.id)
 
     async def remove(self) -> None:
@@ -322,7 +336,10 @@ class DockerController(Controller):
         if container is None:
             return None
         return pb.ContainerStatus(
-            container_id=container.id, pid=container.pid, exit_code=container.exit_code or 0
+            container_id=container.id,
+            pid=container.pid,
+            exit_code=container.exit_code or 0,
+            unnamed_volumes=reported(self._task, container.inspected),
         )
 
     def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
@@ -420,6 +437,7 @@ class DockerController(Controller):
         )
         config = on_networks(config, endpoints)
         await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
+        config["HostConfig"]["Mounts"] = with_inherited(config["HostConfig"]["Mounts"], self._task)
         if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
         pull_auth = self._task.spec.container_spec.pull_auth

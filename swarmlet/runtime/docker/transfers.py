@@ -23,21 +23,22 @@ from swarmlet.runtime.docker import volume_files
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.inventory import Inventory
+from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
+from swarmlet.runtime.docker.volume_files import MOVE_LABEL
 from swarmlet.util.task_set import to_the_end
 
 STAGING_LABEL = "io.swarmlet.staging"
 """On a volume that an import fills; the node's id."""
-MOVE_LABEL = "io.swarmlet.move"
-"""On a volume that a move made; the move's id."""
 _ENDED = ("created", "exited", "dead")
 
 _log = structlog.get_logger(__name__)
 
 
 class Transfers:
-    def __init__(self, engine: Engine, inventory: Inventory, owner: str) -> None:
+    def __init__(self, engine: Engine, inventory: Inventory, unnamed: UnnamedVolumes, owner: str) -> None:
         self._engine = engine
         self._inventory = inventory
+        self._unnamed = unnamed
         self._owner = owner
         self._staging: set[str] = set()
         self._publishing = asyncio.Lock()
@@ -169,6 +170,7 @@ class Transfers:
                 raise FailedPrecondition(f"cannot put the data into {target}: {error.strerror}") from error
             directory.mkdir()
             await archives.sync(target)
+        await self._inventory.refresh()
 
     async def _change_files(self, call: pb.VolumeCall) -> None:
         try:
@@ -220,8 +222,10 @@ class Transfers:
                 raise FailedPrecondition(f"it is in use by container {_name(container)}")
         # Ended tasks keep their containers for their logs, and these hold on to the volume.
         for container in containers:
-            await self._engine.call_unless_done(APIClient.remove_container, container["Id"], v=True)
-        await self._engine.call_long(APIClient.remove_volume, name)
+            await self._unnamed.remove_container(container["Id"])
+        # An unnamed volume without data has gone with its container.
+        if await self._engine.find(APIClient.inspect_volume, name) is not None:
+            await self._engine.call_long(APIClient.remove_volume, name)
 
     async def _volume(self, name: str) -> Json:
         volume = await self._engine.find(APIClient.inspect_volume, name)

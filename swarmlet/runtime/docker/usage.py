@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,11 +10,12 @@ from typing import Any
 from docker import APIClient
 
 from swarmlet.api import pb
+from swarmlet.api.volumes import ANONYMOUS
 from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
-from swarmlet.runtime.docker.inventory import ANONYMOUS
+from swarmlet.runtime.docker.volume_files import is_pinned
 
 
 async def container_usage(engine: Engine, container_id: str) -> Usage:
@@ -185,7 +187,8 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
-        if is_unused and _is_meant(volume.get("Labels") or {}, options):
+        is_meant = is_unused and _is_meant(volume.get("Labels") or {}, options)
+        if is_meant and not await asyncio.to_thread(is_pinned, volume):
             await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])
             pruned.reclaimed_bytes += max(0, usage.get("Size", 0))

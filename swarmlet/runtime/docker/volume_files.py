@@ -1,4 +1,4 @@
-"""The files that a node keeps beside a local volume's data, such as the mark of a superseded copy.
+"""The files that a node keeps beside a local volume's data: its mark, and the record of its owner.
 
 The engine has a directory for each volume, with the data in `_data`. Other files there are invisible to
 containers, outlive the daemon's state, and are removed with the volume. The functions that use them block.
@@ -6,6 +6,7 @@ containers, outlive the daemon's state, and are removed with the volume. The fun
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,6 +17,9 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime.docker.api.engine import Json
 from swarmlet.util.files import replace_file, sync_directory
 
+MOVE_LABEL = "io.swarmlet.move"
+"""On a volume that a move made; the move's id."""
+_RECORD = "swarmlet-owner.json"
 _MARK = "swarmlet-superseded.json"
 _INSTALLING = "swarmlet-installing"
 
@@ -60,6 +64,32 @@ def remove_mark(volume: Json) -> None:
     path = Path(volume["Mountpoint"]).with_name(_MARK)
     path.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+def read_record(volume: Json) -> tuple[pb.UnnamedVolume | None, int]:
+    """The record of an unnamed volume, and when it was written, in nanoseconds; (None, 0) without one."""
+    try:
+        path = Path(volume["Mountpoint"]).with_name(_RECORD)
+        record = json_format.Parse(path.read_bytes(), pb.UnnamedVolume(), ignore_unknown_fields=True)
+        record.name = volume["Name"]
+        return record, path.stat().st_ctime_ns
+    except (OSError, ValueError, json_format.ParseError):
+        return None, 0
+
+
+def write_record(volume: Json, record: pb.UnnamedVolume) -> None:
+    """Raises OSError."""
+    replace_file(Path(volume["Mountpoint"]).with_name(_RECORD), [json_format.MessageToJson(record).encode()])
+
+
+def is_pinned(volume: Json) -> bool:
+    """Whether an unnamed volume belongs to a pinned service: by its record, or because it was moved here."""
+    record, _ = read_record(volume)
+    return MOVE_LABEL in (volume.get("Labels") or {}) or (record is not None and record.is_pinned)
+
+
+def is_readable(volume: Json) -> bool:
+    return os.access(volume["Mountpoint"], os.R_OK | os.X_OK)
 
 
 def has_entries(directory: Path) -> bool:

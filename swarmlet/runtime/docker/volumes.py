@@ -1,4 +1,4 @@
-"""Rejects a task whose named volumes are superseded, or do not have the options in its spec.
+"""Checks a task's named volumes on the engine: their options, their marks, and their other writers.
 
 The engine creates a missing volume with a container, but uses an existing one whatever its options are.
 """
@@ -6,15 +6,18 @@ The engine creates a missing volume with a container, but uses an existing one w
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Mapping
 
 import structlog
 from docker import APIClient
 
-from swarmlet.api.volumes import describe_mark
+from swarmlet.api import pb
+from swarmlet.api.volumes import describe_mark, written_names
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import TASK_NAME_LABEL
 from swarmlet.runtime.docker.volume_files import read_mark
 
 _LOCAL = "local"
@@ -52,6 +55,21 @@ async def reject_superseded(engine: Engine, names: Iterable[str]) -> None:
             raise TaskRejected(
                 f'volume {name} on this node was {describe_mark(mark)}: see "swarmlet volume ls"'
             )
+
+
+async def other_writer(engine: Engine, task: pb.Task) -> str:
+    """The name of another running replica of the task's service that writes to one of its volumes, or "".
+
+    The engine also knows those that the agent does not: of an earlier swarm, or of a lost state directory.
+    """
+    replica = re.compile(rf"{re.escape(task.service_name)}\.\d+\.(?!{task.id})\w+")
+    for volume in written_names(task):
+        for container in await engine.call(APIClient.containers, filters={"volume": volume}):
+            name = str((container.get("Labels") or {}).get(TASK_NAME_LABEL, ""))
+            writes = any(mount.get("Name") == volume and mount.get("RW") for mount in container["Mounts"])
+            if writes and replica.fullmatch(name):
+                return name
+    return ""
 
 
 async def _remove(engine: Engine, name: str) -> bool:

@@ -623,6 +623,23 @@ async def test_a_task_starts_beside_one_of_its_slot_only_if_managers_know_that_t
             await manager.until(lambda: "waiting" in manager.statuses.get(new.id, pb.TaskStatus()).message)
 
 
+async def test_single_writer_waits_for_the_stopping_task_of_another_slot(tmp_path):
+    runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(stop_seconds=3600))
+    manager, old, new = FakeManager(), assigned(), assigned()
+    for slot, task in enumerate((new, old), start=1):
+        task.service_id, task.service_name, task.slot = "s1", "db", slot
+        task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
+    new.spec.placement.single_writer = True
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(old, complete=True)
+        await manager.until_state(old, RUNNING)
+        old.desired_state = pb.TASK_STATE_REMOVE
+        manager.assign(old, new)
+
+        await manager.until(lambda: "waiting" in manager.statuses.get(new.id, pb.TaskStatus()).message)
+
+
 async def _never(_task_id: str) -> None:
     """As long as a task takes that does not heed its stop signal."""
     await asyncio.Event().wait()

@@ -10,10 +10,11 @@ from tests.builders import NOW, a_node, a_service, a_task
 CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
 
 
-def titles(*more, holders="ab", left_on=""):
+def titles(*more, holders="ab", left_on="", unnamed=()):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
         node.description.volumes.names.extend(["data"] if node.id in holders else [])
+    nodes[0].description.volumes.unnamed.extend(unnamed)
     service = a_service("db", replicas=1)
     service.spec.task_template.container_spec.mounts.add(
         type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
@@ -35,3 +36,11 @@ def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
 def test_task_that_left_its_sticky_volume_is_a_problem_while_the_old_data_is_there():
     assert titles(left_on="a") == ["db has left its data behind"]
     assert titles(left_on="a", holders="b") == []
+
+
+def test_data_in_an_unnamed_volume_is_a_problem_unless_it_is_claimed():
+    unnamed = [pb.UnnamedVolume(name="f" * 64, service="db", target="/db", has_data=True)]
+    claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="f" * 64, node_id="a"))
+
+    assert titles(holders="b", unnamed=unnamed) == ["db has left data in a volume without a name"]
+    assert titles(claim, holders="b", unnamed=unnamed) == []

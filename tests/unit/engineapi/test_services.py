@@ -206,7 +206,7 @@ def a_richer_service() -> pb.Service:
     """With what only `swarmlet service create` can ask for."""
     service = a_service("web")
     task = service.spec.task_template
-    task.placement.sticky_volumes = True
+    task.placement.sticky_volumes = task.placement.single_writer = True
     task.restart_policy.max_delay_ns = 10**11
     task.container_spec.privileges.devices.add(path_on_host="/dev/null", path_in_container="/dev/null")
     task.resources.swap_bytes = 0

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
 from tests.builders import GIB, a_node, a_service
@@ -313,3 +313,72 @@ def test_volume_that_is_not_on_a_nodes_disk_is_not_claimed(cluster, driver):
     start(cluster, service)
 
     assert (len(places(cluster)), claims(cluster)) == (1, {})
+
+
+def reports_unnamed(cluster, name):
+    (task,) = cluster.running("db")
+    change(cluster, task, lambda t: t.status.container_status.unnamed_volumes.add(name=name, target="/db"))
+    cluster.run(5)
+
+
+def inherited(cluster):
+    (task,) = cluster.running("db")
+    return [(volume.name, volume.target) for volume in task.unnamed_volumes]
+
+
+@pytest.fixture
+def level_4(cluster):
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", VOLUME_SAFEGUARDS_LEVEL))
+
+
+def a_plain_service(pin):
+    service = a_user(pin=pin)
+    del service.spec.task_template.container_spec.mounts[:]
+    return service
+
+
+def test_pinned_slot_waits_for_its_unnamed_volume_also_after_its_service_was_removed(cluster, level_4):
+    start(cluster, a_plain_service(True))
+    (home,) = places(cluster)
+    reports_unnamed(cluster, "f" * 64)
+    cluster.remove_service("db")
+    cluster.set_node(node(cluster, home), availability=pb.NODE_AVAILABILITY_PAUSE)
+    cluster.run(60)
+
+    start(cluster, a_plain_service(True))
+
+    assert why(cluster).startswith(f"waits for {home}, which has its volume ffff")
+    cluster.set_node(node(cluster, home), availability=pb.NODE_AVAILABILITY_ACTIVE)
+    cluster.run(5)
+    assert (places(cluster), inherited(cluster)) == ([home], [("f" * 64, "/db")])
+
+
+@pytest.mark.parametrize("order", [pb.UPDATE_ORDER_STOP_FIRST, pb.UPDATE_ORDER_START_FIRST])
+def test_update_that_pins_a_service_passes_its_unnamed_volume_on_after_the_old_task(cluster, level_4, order):
+    start(cluster, a_plain_service(None))
+    reports_unnamed(cluster, "f" * 64)
+    (old,) = cluster.running("db")
+    assert claims(cluster) == {}
+
+    def pin(service):
+        service.spec.task_template.placement.pin_volumes = True
+        service.spec.task_template.force_update = 1
+        service.spec.update_config.order = order
+        service.spec_version.index += 1
+
+    change(cluster, cluster.view.services.by_name("db"), pin)
+    cluster.run(60)
+
+    (new,) = cluster.running("db")
+    assert (new.node_id, new.takes_place_of, inherited(cluster)) == (old.node_id, old.id, [("f" * 64, "/db")])
+
+
+def test_named_mount_takes_the_place_of_an_unnamed_volume(cluster, level_4):
+    start(cluster, a_plain_service(True))
+    reports_unnamed(cluster, "f" * 64)
+    cluster.remove_service("db")
+    cluster.run(60)
+
+    start(cluster, a_user("db", "db"))
+
+    assert inherited(cluster) == []

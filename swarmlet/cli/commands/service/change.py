@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import detach_flag, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import print_each, resolve_files, warn
+from swarmlet.cli.second_writers import SecondWriters
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
 
@@ -76,10 +78,13 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     options: GlobalOptions = ctx.obj
     errors: list[str] = []
     scaled = []
+    writers = SecondWriters()
 
     def edit(found: pb.Service, replicas: int) -> None:
         refusal = "scale can only be used with replicated or replicated-job mode"
+        before = deepcopy(found.spec)
         set_replicas(found.spec.mode, replicas, refusal)
+        writers.confirm_update(found.spec, before)
 
     client = options.connect()
     for reference, text in desired:
@@ -90,7 +95,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         except CliError as error:
             errors.append(f"{reference}: {error}")
         else:
-            warn(response.warnings)
+            warn(warning for warning in response.warnings if warning not in writers.accepted)
             click.echo(f"{reference} scaled to {int(text)}")
             scaled.append(response.service)
     try:
@@ -130,9 +135,10 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     lookup = None
     typed = dict(given)
     in_vain: list[str] = []
+    writers = SecondWriters()
 
     def edit(found: pb.Service) -> None:
-        spec = found.spec
+        spec, before = found.spec, deepcopy(found.spec)
         in_vain[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
             for flag, position in removed_in_vain(spec, given)
@@ -145,6 +151,8 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
             container.pull_auth = lookup.login
         elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)
+        if not given["dry_run"]:
+            writers.confirm_update(spec, before)
 
     client = options.connect()
     _resolve_networks(client, given)
@@ -166,6 +174,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     else:
         response = client.update(pb.Service, args[0], edit)
     warn((*warnings, *sorted(in_vain)))
+    response.warnings[:] = [warning for warning in response.warnings if warning not in writers.accepted]
     _report(client, args[0], response, given)
 
 
@@ -247,8 +256,6 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:
     """Of the update that `edit` makes; without one, of a rollback."""
-    from copy import deepcopy
-
     from swarmlet.cli.stack_client import cluster_of, result_of
     from swarmlet.stack.preview import preview_rollback, preview_update
 

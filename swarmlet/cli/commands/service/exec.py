@@ -11,18 +11,21 @@ import termios
 import threading
 import tty
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.writers import rerun_warning
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.service.flags import parse_env, parse_words
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.second_writers import SecondWriters
 
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"
@@ -136,7 +139,22 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     request = pb.RunTaskRequest(reference=reference, spec=_spec_of(command, given), node=given["node"])
     if given["entrypoint"] is not None:
         request.entrypoint.extend(given["entrypoint"] or [""])
-    return _Connection(options.connect(), request).run()
+    client, writers = options.connect(), SecondWriters()
+    if writers.can_ask and not command and not request.entrypoint:
+        writers.confirm(_rerun_warning(client, reference))
+        request.accepts_second_writer = bool(writers.accepted)
+    return _Connection(client, request).run()
+
+
+def _rerun_warning(client: Client, reference: str) -> str:
+    """Empty unless the service, named as SERVICE or SERVICE.SLOT, has a task that writes to a volume."""
+    for name in (reference, reference.rpartition(".")[0] or reference):
+        # The call itself reports a reference that is wrong.
+        with suppress(CliError):
+            service = client.get(pb.Service, name)
+            tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
+            return rerun_warning(service.spec) if any(map(is_occupying, tasks)) else ""
+    return ""
 
 
 @click.command("attach", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))

@@ -50,6 +50,7 @@ CONTAINER = {
 PLACEMENT = {
     "replicas_max_per_node": "max_replicas",
     "pin_volumes": "pin_volumes",
+    "single_writer": "single_writer",
     "sticky_volumes": "sticky_volumes",
     "sticky_wait": "sticky_wait_ns",
 }

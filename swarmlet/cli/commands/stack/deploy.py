@@ -13,6 +13,7 @@ from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import show_preview
 from swarmlet.cli.images import put_images
 from swarmlet.cli.output.screen import display_for
+from swarmlet.cli.second_writers import SecondWriters
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
@@ -35,6 +36,10 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
     if given["dry_run"]:
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
+    writers = SecondWriters()
+    for change in plan.services:
+        if change.current is not None:
+            writers.confirm_update(change.spec, change.current.spec)
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
         progress = _Terminal(client, stack.name, waiting, given)

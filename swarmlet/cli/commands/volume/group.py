@@ -68,7 +68,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             "Node": each.hostname,
             "Size": format_size(sizes[key]) if (key := (each.node_id, each.name)) in sizes else "N/A",
             "Claim": _claim(each),
-            "Services": ", ".join(sorted(each.services)),
+            "Services": _services(each),
             "Copy": "superseded" if each.HasField("superseded") else "current" if each.is_current else "",
         }
         for each in volumes
@@ -86,6 +86,16 @@ def _sizes(client: Client) -> dict[tuple[str, str], int]:
         if kind.type == "Local Volumes"
         for item in kind.items
     }
+
+
+def _services(found: pb.Volume) -> str:
+    """The services that use the volume; for one without a name, whose it is or was, and where."""
+    if not found.HasField("unnamed"):
+        return ", ".join(sorted(found.services))
+    owner = f"{found.unnamed.service}.{found.unnamed.slot}" if found.unnamed.slot else found.unnamed.service
+    return (
+        f"{'' if found.services or found.HasField('claim') else 'left by '}{owner} at {found.unnamed.target}"
+    )
 
 
 def _claim(found: pb.Volume) -> str:
@@ -119,6 +129,7 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
                 "Size": None if options.stale else sizes(client).get((each.node_id, name)),
                 "Services": sorted(each.services),
                 "Claim": to_docker(each.claim) if each.HasField("claim") else None,
+                "Unnamed": to_docker(each.unnamed) if each.HasField("unnamed") else None,
                 "Current": each.is_current,
                 "Superseded": to_docker(each.superseded) if each.HasField("superseded") else None,
             }

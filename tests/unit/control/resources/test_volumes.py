@@ -32,9 +32,9 @@ async def test_unpinned_volume_gets_one_warning_with_the_cure():
     (warning,) = (await create(desk, a_database())).warnings
     service = desk.store.view.services.by_name("db")
     scaled = pb.UpdateServiceRequest(service_id="db", version=service.version.index, spec=service.spec)
-    scaled.spec.mode.replicated.replicas = 2
+    scaled.spec.mode.replicated.replicas = 0
 
-    assert "local volume data" in warning and "--pin-volumes" in warning
+    assert "local volume data" in warning and "--pin-volumes" in warning and "--single-writer" in warning
     assert (await desk.control.update_service(scaled)).warnings == []
 
 

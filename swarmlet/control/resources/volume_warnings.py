@@ -1,0 +1,118 @@
+"""Warnings about what a service's spec may do to the data in its local volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
+from swarmlet.api.writers import second_writer_warning
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
+
+
+def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
+    """Only about what is new in the spec; `before` is None for a new service."""
+    unpinned = _unpinned_warning(view, spec, before)
+    warnings = [
+        unpinned,
+        # The first one names the setting too, and is enough for a volume that the service does not have yet.
+        "" if unpinned else second_writer_warning(spec, before),
+        _idle_setting_warning(spec, before),
+        _unnamed_warning(spec, before),
+        *sharing_warnings(view, spec, before, (service.spec for service in view.services)),
+    ]
+    return list(filter(None, warnings))
+
+
+def sharing_warnings(
+    view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None, others: Iterable[pb.ServiceSpec]
+) -> Iterator[str]:
+    """One for each of the others with which the service begins to share a volume that may not be the same."""
+    names = {name for name in _mounted(spec) - _mounted(before) if ".Service" not in name}
+    for other in others if names and _changes_nodes(spec) else ():
+        if other.name == spec.name or not _changes_nodes(other):
+            continue
+        placements = [each.task_template.placement for each in (spec, other)]
+        shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
+        if shared and _may_be_apart(view, placements):
+            yield (
+                f"services {other.name} and {spec.name} share the local {describe_volumes(shared)}, but may "
+                "run on different nodes, and then do not see each other's data. To keep them on one node, "
+                "use --pin-volumes (pin_volumes: true below x-swarmlet) for both"
+            )
+
+
+def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    """Empty unless the service begins to write to local volumes that its tasks may leave behind."""
+    placement, known = spec.task_template.placement, _mounted(before)
+    names = [
+        name
+        for name in written_volumes(spec.task_template)
+        if name not in known and not claim_of(view, VolumeKey(name))
+    ]
+    is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
+    if not names or is_decided or not _changes_nodes(spec) or not _may_be_apart(view, [placement]):
+        return ""
+    single = "" if placement.HasField("single_writer") else ". For a database, also use --single-writer"
+    return (
+        f"service {spec.name} writes to the local {describe_volumes(names)}: a task that starts on another "
+        "node gets an empty one. To keep tasks with their data, use --pin-volumes (pin_volumes: true below "
+        f'x-swarmlet), or "swarmlet swarm update --pin-volumes" for all services{single}'
+    )
+
+
+def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    def is_idle(task: pb.TaskSpec) -> bool:
+        placement = task.placement
+        # With pinning, the image may declare a volume that only its node knows of.
+        return placement.single_writer and not placement.pin_volumes and not written_volumes(task)
+
+    if not is_idle(spec.task_template) or (before is not None and is_idle(before.task_template)):
+        return ""
+    return f"--single-writer protects nothing: service {spec.name} writes to no named local volume"
+
+
+def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    def targets(task: pb.TaskSpec) -> set[str]:
+        is_inherited = task.placement.pin_volumes and spec.mode.WhichOneof("mode") == "replicated"
+        return {
+            mount.target
+            for mount in (
+                () if is_inherited or ignores_claims(task.placement) else task.container_spec.mounts
+            )
+            if mount.type == pb.MOUNT_TYPE_VOLUME
+            and not (mount.source or mount.read_only)
+            and is_local(mount.volume_options.driver_config)
+        }
+
+    new = targets(spec.task_template) - (set() if before is None else targets(before.task_template))
+    if not new:
+        return ""
+    return (
+        f"service {spec.name} mounts a volume without a name at {', '.join(sorted(new))}: each task starts "
+        "with a new one. To keep using its data, give it a name and use --pin-volumes"
+    )
+
+
+def _mounted(spec: pb.ServiceSpec | None) -> set[str]:
+    mounts = local_mounts(spec.task_template) if spec is not None else ()
+    return {mount.source for mount in mounts}
+
+
+def _changes_nodes(spec: pb.ServiceSpec) -> bool:
+    return spec.mode.WhichOneof("mode") in ("replicated", "replicated_job")
+
+
+def _binds_all(view: Tables, name: str, placements: list[pb.Placement]) -> bool:
+    """Whether a claim of the volume keeps the tasks with these placements on one node."""
+    has_claim = claim_of(view, VolumeKey(name)) is not None or any(is_pinned(view, p) for p in placements)
+    return has_claim and not any(map(ignores_claims, placements))
+
+
+def _may_be_apart(view: Tables, placements: list[pb.Placement]) -> bool:
+    """False if the constraints of all these placements allow the same single node, or none."""
+    if not all(placement.constraints for placement in placements):
+        return True
+    return sum(any(node_matches(p.constraints, node) for p in placements) for node in view.nodes) > 1

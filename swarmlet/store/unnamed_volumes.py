@@ -1,0 +1,41 @@
+"""Which volumes without a name belong to a slot of a pinned service. For the scheduler and the claims.
+
+A node reports such a volume in the status of the task that made it. The volume then gets a claim that names
+its slot and path, and the slot's later tasks follow that claim and mount the volume.
+"""
+
+from __future__ import annotations
+
+import posixpath
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.volumes import inherits_unnamed
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import placement_of
+
+
+def keeps_unnamed(view: Tables, task: pb.Task) -> bool:
+    return view.feature_level >= VOLUME_SAFEGUARDS_LEVEL and inherits_unnamed(task, placement_of(view, task))
+
+
+def unadopted(task: pb.Task) -> list[pb.UnnamedVolume]:
+    """The volumes in the task's status that have not been considered for a claim yet."""
+    known = {volume.name for volume in task.unnamed_volumes}
+    return [volume for volume in task.status.container_status.unnamed_volumes if volume.name not in known]
+
+
+def _claims_of_slot(view: Tables, task: pb.Task) -> list[pb.VolumeClaim]:
+    """The claims of the slot's unnamed volumes, the most recently made last. They outlive the service."""
+    claims = view.volume_claims.find("owner", (task.service_name, task.slot))
+    return sorted(
+        (c for c in claims if not c.spec.released), key=lambda c: (c.created_at.ToNanoseconds(), c.id)
+    )
+
+
+def inherited_by(view: Tables, task: pb.Task) -> list[pb.UnnamedVolume]:
+    """The volumes that a new task mounts: one for each path that its spec gives nothing else."""
+    mounts = task.spec.container_spec.mounts
+    covered = {posixpath.normpath(m.target) for m in mounts if m.source or m.type != pb.MOUNT_TYPE_VOLUME}
+    names = {claim.owner.target: claim.spec.name for claim in _claims_of_slot(view, task)}
+    return [pb.UnnamedVolume(name=names[target], target=target) for target in sorted(names.keys() - covered)]

@@ -1,0 +1,117 @@
+"""A second writer of a local volume is refused with the setting, and gets a warning without it."""
+
+from copy import deepcopy
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
+from tests.unit.control.fakes import created, scaled, updated
+from tests.unit.control.test_gates_and_runs import run
+from tests.unit.control.volumes import a_database, desk_with
+
+SEVERAL = [
+    {"replicated": {"replicas": 2}},
+    {"replicated": {"replicas": 1, "autoscale": {"min": 1, "max": 3, "cpu_percent": 50}}},
+    {"replicated_job": {"max_concurrent": 2, "total_completions": 2}},
+    {"replicated_job": {"schedule": {"cron": "* * * * *", "concurrency": pb.SCHEDULE_CONCURRENCY_ALLOW}}},
+]
+
+
+@pytest.fixture
+def desk():
+    return desk_with(level=VOLUME_SAFEGUARDS_LEVEL)
+
+
+def a_spec(mode=None, *, name="db", source="data", **settings):
+    spec = a_database(**{"pin_volumes": True, **settings}).spec
+    spec.name = name
+    spec.mode.CopyFrom(pb.ServiceMode(**(mode or {"replicated": {"replicas": 1}})))
+    spec.task_template.container_spec.mounts[0].source = source
+    spec.task_template.resources.limits.nano_cpus = 10**9
+    return spec
+
+
+async def warnings_of(desk, spec):
+    return list((await desk.control.create_service(pb.CreateServiceRequest(spec=spec))).warnings)
+
+
+async def previewed(desk, *specs):
+    response = await desk.control.preview_services(pb.PreviewServicesRequest(specs=specs))
+    return [warning for service in response.services for warning in service.warnings]
+
+
+@pytest.mark.parametrize("mode", [*SEVERAL, {"global": {}}], ids=str)
+async def test_single_writer_cannot_have_several_tasks(desk, mode):
+    with pytest.raises(FailedPrecondition, match="db is the single writer of volume data, and cannot have"):
+        await created(desk, a_spec(mode, single_writer=True))
+
+
+@pytest.mark.parametrize("mode", SEVERAL, ids=str)
+async def test_several_writers_get_a_warning_unless_they_are_intended(desk, mode):
+    (warning,) = await warnings_of(desk, a_spec(mode))
+
+    assert "may write to the same local volume data" in warning and "--single-writer" in warning
+    assert await warnings_of(desk, a_spec(mode, name="other", single_writer=False)) == []
+
+
+@pytest.mark.parametrize("single_writer", [True, None])
+@pytest.mark.parametrize(
+    "settings", [{"read_only": True}, {"source": "data-{{.Task.Slot}}"}, {"max_replicas": 1}], ids=str
+)
+async def test_replicas_that_do_not_write_to_one_volume_are_accepted(desk, settings, single_writer):
+    warnings = await warnings_of(desk, a_spec(SEVERAL[0], single_writer=single_writer, **settings))
+
+    assert not any("may write" in warning for warning in warnings)
+
+
+async def test_second_replica_gets_one_warning_also_in_a_dry_run(desk):
+    service = await created(desk, a_spec())
+    (announced,) = await previewed(desk, scaled(service, 2))
+
+    request = pb.UpdateServiceRequest(service_id="db", version=service.version.index, spec=scaled(service, 2))
+    response = await desk.control.update_service(request)
+
+    assert list(response.warnings) == [announced]
+    assert await previewed(desk, scaled(response.service, 3)) == []
+
+
+async def test_single_writer_is_not_scaled_rolled_back_or_run_into_a_second_writer(desk):
+    service = await updated(desk, await created(desk, a_spec(SEVERAL[0])), a_spec(single_writer=True))
+    before = deepcopy(desk.store.view.all_objects())
+
+    for call in (
+        updated(desk, service, scaled(service, 2)),
+        updated(desk, service, service.spec, rollback="previous"),
+        run(desk, reference="db"),
+    ):
+        with pytest.raises(FailedPrecondition, match="is the single writer of volume data"):
+            await call
+
+    assert desk.store.view.all_objects() == before
+
+
+async def test_single_writer_waits_for_its_feature_level():
+    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
+        await created(desk_with(level=3), a_spec(single_writer=True))
+
+
+async def test_services_that_may_not_meet_at_their_volume_are_named_also_in_a_dry_run(desk):
+    web, worker = (a_spec(name=name, pin_volumes=None, read_only=name == "web") for name in ("web", "worker"))
+    announced = await previewed(desk, worker, web)
+    await created(desk, worker)
+
+    (warning,) = await warnings_of(desk, web)
+
+    assert warning.startswith("services worker and web share the local volume data, but may run on different")
+    assert warning in announced
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"pin_volumes": None, "constraints": ["node.hostname==a"]}], ids=str
+)
+async def test_services_that_meet_at_their_volume_get_no_warning(desk, settings):
+    await created(desk, a_spec(**settings))
+
+    assert await warnings_of(desk, a_spec(name="web", **settings)) == []
