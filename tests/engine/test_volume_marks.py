@@ -1,0 +1,48 @@
+"""The node itself keeps tasks off a superseded copy, whatever the swarm's state says."""
+
+import uuid
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.runtime.base import TaskRejected
+from tests.engine.daemons import client, daemon, make_task, started
+from tests.engine.test_docker_runtime import output_of
+
+__all__ = ["client", "daemon"]
+
+pytestmark = [pytest.mark.engine, pytest.mark.root]
+
+MARK = pb.VolumeMark(id="m", successor="host2")
+
+
+async def run(runtime, volume, script):
+    task = make_task("sh", "-c", script)
+    task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=volume, target="/v")
+    controller = await started(runtime, task)
+    await controller.wait()
+    return await output_of(controller)
+
+
+async def call(runtime, name, **operation):
+    answers = [answer async for answer in runtime.volume_call(pb.VolumeCall(name=name, **operation), None)]
+    assert answers[-1].is_done
+
+
+async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_unmarked(daemon):
+    runtime = daemon()
+    data, filled, kept = (f"{name}-{uuid.uuid4().hex[:8]}" for name in ("data", "filled", "kept"))
+    await run(runtime, data, "echo old >/v/rows")
+    await run(runtime, filled, "echo new >/v/rows")
+
+    for _ in range(2):
+        await call(runtime, data, install=pb.VolumeInstall(filled=filled, kept_as=kept, mark=MARK))
+    await call(runtime, filled, remove=True)
+    await call(runtime, kept, unmark="another mark")
+
+    assert await run(runtime, data, "cat /v/rows") == "new"
+    assert [mark.name for mark in (await runtime.describe()).volumes.superseded] == [kept]
+    with pytest.raises(TaskRejected, match="was superseded by the copy on host2"):
+        await run(daemon(), kept, "cat /v/rows")
+    await call(runtime, kept, unmark=MARK.id)
+    assert await run(runtime, kept, "cat /v/rows") == "old"
