@@ -58,7 +58,8 @@ body = json.dumps({"Name": sys.argv[2], "Data": "eA=="})
 os.chroot(f"/proc/{sys.argv[1]}/root")
 client = socket.socket(socket.AF_UNIX)
 client.connect("/var/run/docker.sock")
-client.sendall(f"POST /configs/create HTTP/1.0\\r\\nContent-Length: {len(body)}\\r\\n\\r\\n{body}".encode())
+head = "POST /configs/create HTTP/1.0\\r\\nContent-Type: application/json"
+client.sendall(f"{head}\\r\\nContent-Length: {len(body)}\\r\\n\\r\\n{body}".encode())
 print(client.recv(99).split()[1].decode())
 """
 
@@ -156,6 +157,20 @@ def test_a_change_through_a_mounted_socket_is_recorded_as_the_containers(host, n
     )
     authors = {each["Actor"]["Attributes"]["name"]: each["Actor"]["Attributes"]["author"] for each in events}
     assert authors[f"by-{name}"].startswith(author)
+
+
+def test_docker_clients_see_a_terminals_line_ends_and_the_host_network(host):
+    program = ("sh", "-c", "echo hello; trap exit TERM; sleep 3600 & wait")
+    host.commands.create("terminal", "--detach", "--tty", "--network", "host", IMAGE, *program)
+
+    with closing(docker.APIClient(f"unix://{host.node.docker_socket}", version="auto")) as client:
+        logs = host.until(lambda: b"".join(client.service_logs("terminal", stdout=True)), "a line")
+        service = client.inspect_service("terminal")
+        client.remove_service("terminal")
+
+    (network,) = service["Spec"]["TaskTemplate"]["Networks"]
+    assert logs == b"hello\r\n"
+    assert service["Endpoint"] == {"Spec": {"Mode": "vip"}, "VirtualIPs": [{"NetworkID": network["Target"]}]}
 
 
 def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:

@@ -1,4 +1,4 @@
-"""Rewrites an engine's error so that it begins with the cause.
+"""Rewrites an engine's error so that it begins with the cause, and shows no password.
 
 Each program between a task and the kernel puts words of its own before the error that it received.
 """
@@ -32,6 +32,21 @@ _WRAPPINGS = re.compile(
 )
 _UNKNOWN = ": unknown"
 """What containerd appends to an error for which it has no code."""
+
+
+_PASSWORD = re.compile(r"\b(pass(?:word2?)?|secret)=(?:,,|[^,])*")
+"""As in the options of CIFS and Ceph mounts, where a doubled comma is part of the value."""
+
+
+def without_passwords(text: str) -> str:
+    """The error of a failed mount repeats the volume's options, and viewers may read it."""
+    return _PASSWORD.sub(_masked, text) if "failed to mount" in text else text
+
+
+def _masked(match: re.Match[str]) -> str:
+    # After the last option comes the cause.
+    _, separator, cause = match[0].rpartition(": ")
+    return f"{match[1]}=********{separator}{cause if separator else ''}"
 
 
 def cause_first(text: str) -> str:

@@ -48,7 +48,7 @@ from swarmlet.runtime.docker.config import (
 )
 from swarmlet.runtime.docker.config_networks import config_names
 from swarmlet.runtime.docker.containers import Container, Containers
-from swarmlet.runtime.docker.errors import cause_first
+from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
 from swarmlet.runtime.docker.hosts_file import hidden
 from swarmlet.runtime.docker.images import lacks_image
@@ -542,7 +542,7 @@ def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str =
         raise TaskInterrupted(str(error)) from error
     except EngineRefused as error:
         kind = TaskFailed if error.status >= 500 else refused
-        raise kind(cause_first(prefix + str(error))) from error
+        raise kind(cause_first(prefix + without_passwords(str(error)))) from error
     except OSError as error:
         raise TaskFailed(f"cannot write the task's files: {error}") from error
 

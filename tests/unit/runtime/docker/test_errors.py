@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmlet.runtime.docker.errors import cause_first
+from swarmlet.runtime.docker.errors import cause_first, without_passwords
 
 SHIM = "failed to create shim task: OCI runtime create failed: runc create failed: "
 
@@ -63,3 +63,10 @@ def test_a_reason_says_its_cause_once_and_keeps_the_rest() -> None:
 
 def test_a_reason_that_nobody_wrapped_stays_as_it_is() -> None:
     assert cause_first("Conflict. The name is taken") == "Conflict. The name is taken"
+
+
+@pytest.mark.parametrize("rest", [",vers=3: no route to host", ": no route to host"])
+def test_a_failed_mount_shows_no_password(rest):
+    start = "failed to mount local volume: mount //nas/share:/data, data: username=ann,password="
+
+    assert without_passwords(f"{start}hun,,ter2{rest}") == f"{start}********{rest}"
