@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.backups.jobs import CHECK, CLUSTER_JOBS, PRUNE, BackupJob, backup_jobs, service_job
-from swarmlet.dashboard.problems import CRITICAL, WARNING, Problem
+from swarmlet.dashboard.problems import CRITICAL, START_SECONDS, WARNING, Health, Problem
+from swarmlet.dashboard.rows import Row
 
 
 class BackupProblems:
@@ -34,6 +35,14 @@ class BackupProblems:
             is_overdue = job.is_overdue(datetime.fromtimestamp(now, UTC))
             if job.status.error or is_overdue:
                 yield _problem(job, is_overdue=is_overdue)
+
+
+def is_stopped_for_backup(service: Row, health: Health, now: float) -> bool:
+    """Whether only its backup keeps the service's tasks from running, or has until a moment ago."""
+    backup = service["backup"]
+    if not backup or not backup["stops"] or health.reason or health.unplaced:
+        return False
+    return bool(now < max(backup["stoppedUntil"], service["updated"] + START_SECONDS))
 
 
 def _problem(job: BackupJob, *, is_overdue: bool) -> Problem:

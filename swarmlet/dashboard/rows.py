@@ -130,6 +130,8 @@ def _backup(service: pb.Service) -> Row:
         "at": seconds(status.last_success),
         "volumes": list(status.volumes),
         "hasFailed": bool(status.error),
+        "stops": service.spec.backup.stop,
+        "stoppedUntil": seconds(status.stopped_until),
     }
 
 

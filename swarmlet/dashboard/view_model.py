@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from swarmlet.api import pb
 from swarmlet.dashboard import problems
-from swarmlet.dashboard.backups import BackupProblems
+from swarmlet.dashboard.backups import BackupProblems, is_stopped_for_backup
 from swarmlet.dashboard.closed_ports import with_closed_ports
 from swarmlet.dashboard.images import image_problems
 from swarmlet.dashboard.jobs import job_problem
@@ -151,7 +151,9 @@ class ViewModel:
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)
-        if service["iteration"] is None:
+        if is_stopped_for_backup(service, health, now):
+            found = None
+        elif service["iteration"] is None:
             found = problems.service_problem(service, health, now, self._rows["node"])
             found = with_closed_ports(found, service, tasks)
         else:

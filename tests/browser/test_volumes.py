@@ -1,5 +1,6 @@
 """The page of volumes, on hosts with engines."""
 
+import aiohttp
 import pytest
 
 from swarmlet.api.errors import SwarmletError
@@ -10,6 +11,7 @@ from tests.browser.test_pages import AXE, in_all_looks
 from tests.e2e.conftest import running_lab
 from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
+from tests.network.test_backups import running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -48,11 +50,13 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
     await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
     async with visiting(browser, lab) as page:
         await page.click("shop_data", within="#main")
-        await shows(page, "shop_data worker1 db pinned current \N{EN DASH}")
+        await shows(page, "shop_data worker1 db pinned current none \N{EN DASH}")
         await page.click("Volumes", within="nav")
         await page.click("Measure sizes")
         await shows(
-            page, "shop_data worker1 db pinned current 3.0 MiB", "spare manager1 nobody none \N{EN DASH} 0"
+            page,
+            "shop_data worker1 db pinned current none 3.0 MiB",
+            "spare manager1 nobody none \N{EN DASH} none 0",
         )
         if AXE.exists():
             await page.run(AXE.read_text() + ";0")
@@ -60,13 +64,41 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
             await page.show_as(width=1400)
         await page.click("worker1", within="table")
         await page.sees(" free of ")
-        await shows(page, "shop_data db pinned current 3.0 MiB")
+        await shows(page, "shop_data db pinned current none 3.0 MiB")
         await page.click("db", within="table[aria-label=Volumes]")
-        await shows(page, "shop_data worker1 db pinned current 3.0 MiB")
+        await shows(page, "shop_data worker1 db pinned current none 3.0 MiB")
 
         lab.swarmlet("volume", "move", "shop_data", "manager1")
         await shows(
             page,
-            "shop_data manager1 db pinned current \N{EN DASH}",
-            "shop_data worker1 nobody none superseded 3.0 MiB",
+            "shop_data manager1 db pinned current none \N{EN DASH}",
+            "shop_data worker1 nobody none superseded none 3.0 MiB",
         )
+
+
+@pytest.mark.slow
+async def test_last_backup_is_shown_and_a_failed_one_is_a_problem_and_a_metric(browser, tmp_path):
+    with running_site(tmp_path, "--managers", "1") as site:
+        lab, address = site.lab, site.lab.status()["manager1"]["address"]
+        restart_daemon(
+            lab, "manager1", "--dashboard-addr", f"{address}:8377", "--metrics-addr", f"{address}:9323"
+        )
+        lab.mend()
+        site.serve("db", "--backup-command", "cat /data/log")
+
+        await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
+        async with visiting(browser, lab) as page:
+            await page.click("Volumes", within="nav")
+            await page.sees("not yet")
+            site.back_up()
+            await page.until(f"{ROWS}.join().includes(' ago')")
+
+            site.set_secret(site.garage.credentials.replace("RESTIC_PASSWORD=", "RESTIC_PASSWORD=x"))
+            site.back_up(fails=True)
+
+            await page.sees("the last attempt failed")
+            await page.click("Overview", within="nav")
+            await page.sees("The backup of db has failed")
+            await page.sees("The backup of the swarm's state has failed")
+        async with aiohttp.request("GET", f"http://{address}:9323/metrics") as metrics:
+            assert 'swarmlet_backup_failing{kind="service",service="db"} 1' in await metrics.text()

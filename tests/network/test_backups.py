@@ -264,6 +264,7 @@ def test_new_leader_starts_the_stopped_service_and_repeats_its_backup(site):
     site.back_up("--detach", "held")
     site.wait_for_restic("worker1")
     assert site.lab.tasks("held") == []
+    assert "waits for its backup" in site.lab.swarmlet("service", "ps", "held")
 
     site.lab.lab("kill", leader)
     site.lab.use_live_manager()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
@@ -45,6 +45,8 @@ class Names(NamedTuple):
     services: Mapping[str, str] = {}
     canaries: Mapping[str, Revision] = {}
     """By service, the revision that only canaries have so far."""
+    stopped_for_backup: Collection[str] = ()
+    """Ids of services."""
 
     @classmethod
     def fetch(cls, client: Client) -> Names:
@@ -53,6 +55,7 @@ class Names(NamedTuple):
             {n.id: n.spec.name or n.description.hostname or n.id for n in nodes.values()},
             {s.id: s.spec.name for s in services},
             {s.id: _revision(s, nodes) for s in services if s.gate.stage == pb.ROLLOUT_STAGE_CANARY},
+            {s.id for s in services if s.backup_status.HasField("stopped_until")},
         )
 
     def is_canary(self, task: pb.Task) -> bool:
@@ -105,7 +108,8 @@ def write_tasks(
 
 def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[str, str]:
     image = task.spec.container_spec.image
-    error = task.status.err or _why_it_waits(task, now)
+    is_stopped = task.desired_state == pb.TASK_STATE_READY and task.service_id in names.stopped_for_backup
+    error = task.status.err or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error
     since = (now - in_state_since(task).ToDatetime(tzinfo=UTC)).total_seconds()
     state = pretty_word(word_of(pb.TaskState, task.status.state))

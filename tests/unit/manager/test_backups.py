@@ -265,11 +265,11 @@ async def test_new_leader_repeats_an_interrupted_run():
 # ---- the dashboard
 
 
-def problems(*objects, hours=0):
+def problems(*objects, hours=0, kind="backup"):
     model = ViewModel()
     model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
     model.changes(NOW.timestamp() + hours * 3600)
-    return [(each.severity, each.title) for each in model.problems if each.kind == "backup"]
+    return [(each.severity, each.title) for each in model.problems if each.kind == kind]
 
 
 def test_failed_and_overdue_jobs_are_problems():
@@ -283,3 +283,12 @@ def test_failed_and_overdue_jobs_are_problems():
 
     cluster.recovery.SetInParent()
     assert problems(cluster, service, hours=2) == []
+
+
+def test_service_that_is_stopped_for_its_backup_is_no_problem_until_the_deadline():
+    service = a_database(stop=True)
+    service.backup_status.stopped_until.FromDatetime(NOW + timedelta(hours=2))
+    task = a_task(service, 1, pb.TASK_STATE_READY, pb.TASK_STATE_READY, "one")
+
+    assert problems(service, task, hours=1, kind="service") == []
+    assert problems(service, task, hours=3, kind="service") == [("critical", "db does not run")]
