@@ -40,7 +40,7 @@ class Reachability:
         self._node_id = node_id
         self._last_probed = node_id
         """Rounds go on from here. So in a large swarm, nodes do not all probe the same ones at once."""
-        self._received: EndpointTable | None = None
+        self._received = EndpointTable()
         self._peers: list[str] | None = None
         self._marker = ServiceReader(partial(_marked, frozenset()))
         self.unreachable: frozenset[str] = frozenset()
@@ -71,28 +71,34 @@ class Reachability:
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
             is_cut_off = cut_off_seconds() >= CUT_OFF_SECONDS_MIN
-            if self._received is None or not (is_cut_off or self.unreachable):
+            if self.table is None or not (is_cut_off or self.unreachable):
                 continue
             probed = self._next_round([n for n in self._peer_ids() if is_cut_off or n in self.unreachable])
             try:
-                silent = await probe(self._received, probed)
+                if self._record(probed, await probe(self._received, probed)):
+                    await changed(self.table)
             except OSError as error:
                 log.warning("cannot probe the other nodes", error=str(error))
-                continue
-            unreachable = self.unreachable.difference(probed).union(silent).intersection(self._peer_ids())
-            if unreachable != self.unreachable:
-                log.warning(
-                    "the nodes whose tasks get no traffic from here have changed",
-                    unreachable=sorted(unreachable - self.unreachable),
-                    no_longer=sorted(self.unreachable - unreachable),
-                )
-                self._set_unreachable(unreachable)
-                self.table = self._mark(self._received)
-                await changed(self.table)
+            except Exception:
+                # A defect must not leave nodes marked for good.
+                log.exception("cannot follow which nodes answer")
+
+    def _record(self, probed: Collection[str], silent: Collection[str]) -> bool:
+        """Updates `table` by the result of a round. Returns whether it has changed."""
+        unreachable = self.unreachable.difference(probed).union(silent).intersection(self._peer_ids())
+        if unreachable == self.unreachable:
+            return False
+        if lost := unreachable - self.unreachable:
+            log.warning("nodes do not answer, avoiding their tasks", nodes=sorted(lost))
+        if back := self.unreachable - unreachable:
+            log.info("nodes answer again, or have no tasks any more", nodes=sorted(back))
+        self._set_unreachable(unreachable)
+        self.table = self._mark(self._received)
+        return True
 
     def _peer_ids(self) -> list[str]:
         if self._peers is None:
-            self._peers = sorted(_nodes_with(self._received or EndpointTable(), _SERVING) - {self._node_id})
+            self._peers = sorted(_nodes_with(self._received, _SERVING) - {self._node_id})
         return self._peers
 
     def _next_round(self, node_ids: list[str]) -> list[str]:
