@@ -38,6 +38,7 @@ from swarmlet.control.resources.runs import Runs
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
+from swarmlet.control.resources.volume_restores import Restores
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
 from swarmlet.control.usage_history import usage_history
@@ -75,6 +76,7 @@ class Control(
         self.agents = AuditedAgents(self.agents, self.store)
         self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
         self.restic = Restic(self.store.view, self.runs, own_id=lambda: self.consensus.node_id, now=self.now)
+        self.restores = Restores(self.store, self.agents, self.runs, self.restic, self.now, self.rng)
 
     def by(self, author: pb.Author) -> ControlInterface:
         """The same control, with its changes and commands recorded for `author`."""
@@ -136,6 +138,11 @@ class Control(
     def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
         own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
+
+    def restore_volume(
+        self, request: pb.RestoreVolumeRequest
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        return self._collected(self.restores.restore(request, own_id=self.consensus.node_id))
 
     def list_snapshots(
         self, request: pb.ListSnapshotsRequest

@@ -207,6 +207,7 @@ class ControlInterface:
     export_volume = _command(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
     import_volume = _converse(pb.ImportVolumeRequest, pb.VolumeAnswer)
     remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
+    restore_volume = _command(pb.RestoreVolumeRequest, pb.RestoreVolumeResponse, what="restore's result")
     move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
 
     start_backup = _write(pb.StartBackupRequest, pb.StartBackupResponse)

@@ -438,6 +438,7 @@ class Daemon:
             from swarmlet.node.backup import recovery
 
             first, state = await recovery.received(requests)
+            advertise.check_data_path(first.data_path_addr)
             listen = self._config.listen_addr
             address = self._advertise(first.advertise_addr, listen)
             choice = await decide(self._config)
@@ -450,7 +451,9 @@ class Daemon:
             identity = await asyncio.to_thread(
                 swarm_init.first_manager, root, cluster.id, expiry_ns, now, rng
             )
-            chosen = pb.SwarmInitRequest(advertise_addr=first.advertise_addr)
+            chosen = pb.SwarmInitRequest(
+                advertise_addr=first.advertise_addr, data_path_addr=first.data_path_addr
+            )
             membership = advertise.new_membership(identity, address, [address], self._config, chosen, listen)
             lock = pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)
             async with self._new_keystore(choice, identity, lock) as keystore:
@@ -458,7 +461,7 @@ class Daemon:
                     recovery.found_from_backup,
                     self._state.raft,
                     keystore.keys.ring,
-                    first.header,
+                    first,
                     store,
                     node_id=identity.node_id,
                     address=address,

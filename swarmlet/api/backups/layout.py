@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from datetime import datetime
 from typing import Any
 
 from swarmlet.api import pb
@@ -43,3 +45,9 @@ def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
     )
     snapshot.time.FromJsonString(listed["time"])
     return snapshot
+
+
+def newest(snapshots: Iterable[pb.BackupSnapshot], at: datetime | None) -> pb.BackupSnapshot | None:
+    """Returns the last snapshot that began up to that time, in whole seconds as lists show it."""
+    old_enough = (each for each in snapshots if at is None or each.time.seconds <= at.timestamp())
+    return max(old_enough, key=lambda each: each.time.ToNanoseconds(), default=None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
+
 import click
 
 from swarmlet.cli import pb
@@ -42,20 +44,25 @@ def add(
     from swarmlet.cli.provision.host import hosts_from
 
     hosts = hosts_from(args)
-    for flag, text in (("--advertise-addr", advertise_addr), ("--data-path-addr", data_path_addr)):
-        if text and len(hosts) > 1 and (text[0].isdecimal() or text[0] == "["):
-            raise CliError(f"{flag} for several hosts must name an interface, such as eth1")
-    request = pb.SwarmJoinRequest(
-        advertise_addr=advertise_addr or "",
-        data_path_addr=data_path_addr,
-        availability=pb.NODE_AVAILABILITY_ACTIVE,
-    )
+    request = join_request(hosts, advertise_addr, data_path_addr)
     client = add_nodes(options, hosts, request, role=role or "", kernel_settings=not no_kernel_settings)
     if not diagnose(client, "", as_json=False):
         raise CliError(
             'failed at the step "diagnose the network": the hosts have joined, but there are the problems '
             'above.\nRun "swarmlet network diagnose" when they are mended.'
         )
+
+
+def join_request(hosts: Sized, advertise_addr: str | None, data_path_addr: str) -> pb.SwarmJoinRequest:
+    """Returns the request for all of the hosts. Raises CliError if it names the address of one."""
+    for flag, text in (("--advertise-addr", advertise_addr), ("--data-path-addr", data_path_addr)):
+        if text and len(hosts) > 1 and (text[0].isdecimal() or text[0] == "["):
+            raise CliError(f"{flag} for several hosts must name an interface, such as eth1")
+    return pb.SwarmJoinRequest(
+        advertise_addr=advertise_addr or "",
+        data_path_addr=data_path_addr,
+        availability=pb.NODE_AVAILABILITY_ACTIVE,
+    )
 
 
 @click.command("upgrade", cls=Command, usage="[OPTIONS] [NODE|USER@HOST...]", completes=names("nodes"))

@@ -60,3 +60,9 @@ task_flags = together(
     BoolFlag.option("-q", "--quiet", help="Only display task IDs"),
 )
 """For `output.tasks.write_tasks`."""
+context_flag = click.option(
+    "--context",
+    metavar="string",
+    default="",
+    help="Name of the context for the new hosts, which replace its old ones (default: the first host's)",
+)

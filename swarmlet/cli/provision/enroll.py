@@ -71,29 +71,19 @@ def init_swarm(
     return client, name
 
 
-def restore_swarm(
-    options: GlobalOptions,
-    host: Host,
-    first: pb.RestoreRequest,
-    state: bytes,
-    *,
-    name: str,
-    kernel_settings: bool,
-) -> tuple[Client, str]:
-    """Makes a checked host the manager of a backup's swarm. Returns a client, and the name of its context.
+def check_outside(host: Host) -> None:
+    """Raises StepFailed unless the checked host is in no swarm, and can become a node."""
+    with host.step("check the host"):
+        if host.membership is not None:
+            leave = f"swarmlet -H {host.destination.url} swarm leave --force"
+            raise Refused(f'it is part of a swarm: to take it out of that, run "{leave}"')
+    host.check_new()
 
-    Raises CliError.
-    """
+
+def restore_state(options: GlobalOptions, host: Host, first: pb.RestoreRequest, state: bytes) -> None:
+    """Makes an installed host the only manager of a backup's swarm. Raises StepFailed."""
     from swarmlet.node.backup.file_format import restore_requests
 
-    url = host.destination.url
-    with host.step("check the host"):
-        _check_state(host)
-        if host.membership is not None:
-            raise Refused(f'it is part of a swarm: first run "swarmlet -H {url} swarm leave --force"')
-    host.check_new()
-    host.install(kernel_settings=kernel_settings)
-    name, _ = _context_for(host, name)
     with host.step("restore the state"):
         client = connect(options, host)
         response = _with_address(
@@ -103,11 +93,26 @@ def restore_swarm(
                 client.local.Restore, restore_requests(first, state), _RESTORE_TIMEOUT_SECONDS
             ),
         )
-        with user_errors():
-            contexts.save(name, [url])
-        click.echo(f"Swarm {first.header.cluster_id} restored: {host} ({response.node_id}) is its manager.")
-        _settle(client, host, response.node_id)
-    return client, name
+    click.echo(f"Swarm {first.header.cluster_id} restored: {host} ({response.node_id}) is now its manager.")
+
+
+def adopt_manager(options: GlobalOptions, host: Host, name: str) -> str:
+    """Waits for the manager of a restored swarm, and returns the name of its context. Raises StepFailed.
+
+    The context loses its former hosts when the swarm is new.
+    """
+    name, before = _context_for(host, name)
+    with host.step("create the context"):
+        if host.membership is None or host.destination.url not in before:
+            with user_errors():
+                contexts.save(name, [host.destination.url])
+        _settle(connect(options, host), host, node_id_of(options, host))
+    return name
+
+
+def node_id_of(options: GlobalOptions, host: Host) -> str:
+    client = connect(options, host)
+    return client.read(client.local.Info, pb.SwarmInfoRequest()).node_id
 
 
 def add_nodes(

@@ -62,6 +62,11 @@ class Host:
     def __str__(self) -> str:
         return str(self.destination)
 
+    @property
+    def hostname(self) -> str:
+        """Known after `check`."""
+        return self._facts.get("hostname", "")
+
     def say(self, text: str) -> None:
         click.echo(f"{self}: {text}", err=True)
 
@@ -160,6 +165,10 @@ class Host:
         with self.step("join the group swarmlet"):
             if not self.login.is_root and "changed" in self._run("admit", self.login.user):
                 self.say(f"added {self.login.user} to the group swarmlet")
+
+    def pull(self, image: str) -> None:
+        """Pulls the image unless the engine has it. Raises CliError."""
+        self._run("pull", image)
 
     def _unpack(self, tags: Sequence[str]) -> None:
         """Takes the dependencies from this computer if they all fit the host, else from the host's index.

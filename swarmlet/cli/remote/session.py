@@ -24,8 +24,13 @@ class SshFailed(CliError):
 
 class Completed(NamedTuple):
     status: int
-    output: str
+    data: bytes
+    """Its standard output."""
     errors: str
+
+    @property
+    def output(self) -> str:
+        return _text(self.data)
 
 
 def parse(text: str) -> Destination:
@@ -82,7 +87,11 @@ def explain(destination: Destination, errors: str) -> str:
 
 def text_of(file: IO[bytes]) -> str:
     file.seek(0)
-    return file.read().decode(errors="replace").replace("\r\n", "\n").strip()
+    return _text(file.read())
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="replace").replace("\r\n", "\n").strip()
 
 
 def _run(words: Sequence[str], stdin: bytes) -> Completed:
@@ -92,4 +101,5 @@ def _run(words: Sequence[str], stdin: bytes) -> Completed:
             status = subprocess.run(words, input=stdin, stdout=output, stderr=errors, check=False).returncode
         except OSError as error:
             raise SshFailed(f"cannot run ssh: {error.strerror}. Install OpenSSH's client") from None
-        return Completed(FAILED if status < 0 else status, text_of(output), text_of(errors))
+        output.seek(0)
+        return Completed(FAILED if status < 0 else status, output.read(), text_of(errors))

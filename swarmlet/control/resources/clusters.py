@@ -57,6 +57,8 @@ class Clusters(ControlBase):
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
             if request.HasField("notify_url"):
                 _set_notify_url(changed, request.notify_url)
+            if request.release_tasks and changed.HasField("recovery"):
+                changed.recovery.holds_tasks = False
             if request.resume_schedules:
                 changed.ClearField("recovery")
             root_pem = current.root_ca.certificate_pem

@@ -76,6 +76,25 @@ def begin_replacement(
     The present data is kept as superseded, also if it is on that node. Raises FailedPrecondition.
     """
     view, hostname = transaction.view, transaction.view.hostname(node.id)
+    check_replacement(view, key, node)
+    claim = claim_of(view, key)
+    if claim is None:
+        write_claim(transaction, key, node, has_data=False)
+    move = pb.VolumeMove(
+        id=operation_id,
+        operation_id=operation_id,
+        state=pb.VOLUME_MOVE_STATE_STOPPING,
+        source_hostname=hostname if claim is None else claim.spec.hostname,
+        target_node_id=node.id,
+        filled_volume=filled,
+        kept_as=kept_name(key.name, now),
+    )
+    _store_move(transaction, key, move)
+
+
+def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
+    """Raises FailedPrecondition if the volume cannot get new data on that node."""
+    hostname = view.hostname(node.id)
     require_feature("replacing a volume's data", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
     check_not_moving(view, key.name)
     if not can_mark(node):
@@ -86,20 +105,12 @@ def begin_replacement(
             raise FailedPrecondition(
                 f"service {task.service_name} has constraints that {hostname} does not meet"
             )
-    claim = claim_of(view, key)
-    if claim is None:
-        write_claim(transaction, key, node, has_data=False)
+
+
+def kept_name(name: str, now: datetime) -> str:
+    """Returns the name for the data that a node had in a volume before it was replaced."""
     suffix = f".superseded-{now:%Y%m%d-%H%M%S}"
-    move = pb.VolumeMove(
-        id=operation_id,
-        operation_id=operation_id,
-        state=pb.VOLUME_MOVE_STATE_STOPPING,
-        source_hostname=hostname if claim is None else claim.spec.hostname,
-        target_node_id=node.id,
-        filled_volume=filled,
-        kept_as=key.name[: NAME_LENGTH_MAX - len(suffix)] + suffix,
-    )
-    _store_move(transaction, key, move)
+    return name[: NAME_LENGTH_MAX - len(suffix)] + suffix
 
 
 def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -> None:

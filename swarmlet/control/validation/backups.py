@@ -37,12 +37,7 @@ def check_config(view: Tables, config: pb.BackupConfig) -> None:
             )
         return
     require_feature("--backup-to", BACKUPS_LEVEL, view.feature_level)
-    url = config.repository
-    if len(url) > URL_LENGTH_MAX or not url.isprintable() or not _REPOSITORY.fullmatch(url):
-        raise InvalidArgument(
-            "invalid URL for --backup-to: expected s3:https://HOST/BUCKET[/PATH], sftp:USER@HOST:PATH or "
-            'sftp://USER@HOST:PORT//PATH, without a password, or "off"'
-        )
+    validate_repository(config.repository, "--backup-to")
     if config.image and not is_image_reference(config.image):
         raise InvalidArgument(f"invalid image {config.image!r} for --backup-image")
     if not config.secret:
@@ -51,6 +46,15 @@ def check_config(view: Tables, config: pb.BackupConfig) -> None:
     for version in view.secrets.find("name", config.secret):
         for user in view.services.find("secret", version.id):
             raise _shared_secret(config.secret, user.spec.name)
+
+
+def validate_repository(url: str, flag: str) -> None:
+    """Raises InvalidArgument, never with the URL."""
+    if len(url) > URL_LENGTH_MAX or not url.isprintable() or not _REPOSITORY.fullmatch(url):
+        raise InvalidArgument(
+            f"invalid URL for {flag}: expected s3:https://HOST/BUCKET[/PATH], sftp:USER@HOST:PATH or "
+            "sftp://USER@HOST:PORT//PATH, without a password"
+        )
 
 
 def check_secret_change(view: Tables, name: str, data: bytes | None) -> None:

@@ -46,6 +46,7 @@ needs_engine() {
 
 check() {
   report system "$(uname -s)"
+  report hostname "$(uname -n)"
   report python "$(python pass)"
   report venv "$(python 'import ensurepip, venv')"
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
@@ -130,6 +131,11 @@ activate() {
   fi
   output=$("$base/current/bin/swarmlet" system install "$@")
   case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
+}
+
+# IMAGE
+pull() {
+  docker image inspect "$1" >/dev/null 2>&1 || quietly docker pull "$1"
 }
 
 # USER: lets them use the daemon.

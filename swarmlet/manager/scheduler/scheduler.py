@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, has_mounts, local_mounts, volume_names
+from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
@@ -52,7 +53,11 @@ class Scheduler:
         if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
         if isinstance(value, pb.Cluster):
-            return [KEY] if change.differs(lambda cluster: cluster.spec.orchestration.pin_volumes) else []
+            return (
+                [KEY]
+                if change.differs(lambda c: (c.spec.orchestration.pin_volumes, c.recovery.holds_tasks))
+                else []
+            )
         if isinstance(value, pb.Service):
             # Waiting tasks follow the placement that the service has now.
             is_repinned = change.differs(lambda service: service.spec.task_template.placement.pin_volumes)
@@ -96,6 +101,10 @@ class _Pass:
 def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     """Changes to the nodes between two steps only make room, or are noticed by the edits."""
     yield from p.node_set.refresh(p.view)
+    if (p.view.cluster() or pb.Cluster()).recovery.holds_tasks:
+        for task in (task for task in waiting if not task.one_off):
+            yield from _set_pending_reason(p, task, (TASKS_HELD, VOLUME))
+        waiting = [task for task in waiting if task.one_off]
     for group in _alike(waiting):
         others = []
         for task in _with_inherited(p.view, group):

@@ -22,6 +22,7 @@ from swarmlet.ca.keyring import KeyRing
 from swarmlet.control.bootstrap import alone_transaction
 from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.interface import CallOptions
+from swarmlet.control.recovery_plan import recovery_transaction
 from swarmlet.node.backup.state import BACKUP_FORMAT, current_state
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode
@@ -96,7 +97,7 @@ def restored_store(header: pb.BackupHeader, state: bytes, *, now: datetime, rng:
 def found_from_backup(
     directory: Path,
     keys: KeyRing,
-    header: pb.BackupHeader,
+    request: pb.RestoreRequest,
     store: Store,
     *,
     node_id: str,
@@ -106,13 +107,19 @@ def found_from_backup(
     rng: random.Random,
 ) -> None:
     """Creates the files of a group whose only member is `node_id`, with the state of `store`."""
-    index = header.raft_index + 1
-    transaction = alone_transaction(
-        store.view, node_id=node_id, address=address, hostname=hostname, now=now(), rng=rng
+    header, index = request.header, request.header.raft_index
+
+    def apply(transaction: pb.Transaction) -> None:
+        nonlocal index
+        index += 1
+        if (refused := store.apply(index, transaction.SerializeToString())) is not None:
+            raise refused
+
+    if request.HasField("recovery"):
+        apply(recovery_transaction(store.view, request, now=now(), rng=rng))
+    apply(
+        alone_transaction(store.view, node_id=node_id, address=address, hostname=hostname, now=now(), rng=rng)
     )
-    refused = store.apply(index, transaction.SerializeToString())
-    if refused is not None:
-        raise refused
     found_group(
         directory,
         keys,

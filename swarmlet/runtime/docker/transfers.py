@@ -198,7 +198,10 @@ class Transfers:
                 raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
         await archives.sync(volume_files.data_path(filled).parent)
         # The engine answers with the volume that exists, if there is one.
-        volume, kept = await self._engine.call(APIClient.create_volume, call.name), None
+        volume = await self._engine.call(
+            APIClient.create_volume, call.name, labels=filled.get("Labels") or None
+        )
+        kept = None
         if not volume_files.is_installed(filled, volume) and await asyncio.to_thread(
             volume_files.has_entries, volume_files.data_path(volume)
         ):

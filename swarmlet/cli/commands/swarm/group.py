@@ -15,6 +15,7 @@ from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
 from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
+from swarmlet.cli.commands.swarm.restore import restore, resume
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.completion import files, words
@@ -396,6 +397,8 @@ def _notify_url(text: str | None) -> str | None:
 swarm.add_command(unlock)
 swarm.add_command(unlock_key)
 swarm.add_command(ca)
+swarm.add_command(restore)
+swarm.add_command(resume)
 
 
 @swarm.command("import", usage="[OPTIONS] FILE|-", completes=files)
@@ -417,22 +420,6 @@ def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_a
         raise CliError(f"cannot read {args[0]}: {error}") from None
     client = options.connect()
     recreate(client, found, with_registry_auth=with_registry_auth)
-
-
-@swarm.command("resume")
-@click.pass_obj
-def resume(options: GlobalOptions) -> None:
-    """Resume the schedules that "swarm restore" has paused
-
-    These are backups, scheduled jobs, updates of followed images, certificate orders and notifications.
-    Never resume a rehearsal: it would write to the repository of the real swarm, and run its jobs.
-    """
-    client = options.connect()
-    if not client.get(pb.Cluster).HasField("recovery"):
-        click.echo("Schedules are not paused.")
-        return
-    client.update(pb.Cluster, None, resume_schedules=True)
-    click.echo("Schedules resumed.")
 
 
 @swarm.command("leave")

@@ -15,7 +15,7 @@ from swarmlet.cli.commands.daemon import state_dir_flag
 from swarmlet.cli.commands.on_host import on_named_host
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
-from swarmlet.cli.framework.flags import advertise_flag, kernel_settings_flag, template_flag
+from swarmlet.cli.framework.flags import advertise_flag, context_flag, kernel_settings_flag, template_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.format_template import Fields, Template
 from swarmlet.cli.requests import warn
@@ -34,12 +34,6 @@ _FORMER_NODES = (
 
 passphrase_flag = click.option(
     "--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})"
-)
-context_flag = click.option(
-    "--context",
-    metavar="string",
-    default="",
-    help="Name of the context for the new hosts, which replace its old ones (default: the first host's)",
 )
 
 _ELSEWHERE = {
@@ -150,16 +144,15 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         )
     else:
         from swarmlet.cli.commands.context import select
-        from swarmlet.cli.provision.enroll import restore_swarm
+        from swarmlet.cli.provision import enroll
         from swarmlet.cli.provision.host import hosts_from
 
         (host,) = hosts_from(args[1:])
         host.check()
-        kernel_settings = not given["no_kernel_settings"]
-        _, name = restore_swarm(
-            options, host, first, state, name=given["context"], kernel_settings=kernel_settings
-        )
-        select(name)
+        enroll.check_outside(host)
+        host.install(kernel_settings=not given["no_kernel_settings"])
+        enroll.restore_state(options, host, first, state)
+        select(enroll.adopt_manager(options, host, given["context"]))
         click.echo(f"{_FORMER_NODES}.")
     click.echo('To add hosts through ssh, run "swarmlet node add [--role manager] USER@HOST...".')
 

@@ -10,6 +10,7 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
+from swarmlet.cli.commands.volume.restore import restore
 from swarmlet.cli.commands.volume.transfer import export, import_archive, move, node_flag, replica_flag
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
@@ -43,6 +44,7 @@ def volume() -> None:
 volume.add_command(export)
 volume.add_command(import_archive)
 volume.add_command(move)
+volume.add_command(restore)
 
 
 @volume.command("ls")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from swarmlet.cli.framework.flags import Flags, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
-from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
+from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left, wait_timeout_flag
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
@@ -133,7 +133,6 @@ def move(
     start again where they were.
     """
     from swarmlet.cli.output.screen import display_for
-    from swarmlet.cli.wait.progress import wait_for_services
 
     if cancel == (len(args) == 2):
         raise CliError("give either the node to move to, or --cancel")
@@ -159,15 +158,22 @@ def move(
         raise CliError(f"volume {name} was not moved, and its services stay on {old}: {claim.move.error}")
     click.echo(f"Volume {name} is on {claim.spec.hostname}.")
     click.echo(f"To remove its old copy: swarmlet volume rm --node {old} {name}")
+    wait_for_users(client, begun.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+
+
+def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout | None, quiet: bool) -> None:
+    """Waits until the services of a volume that was moved or restored run again."""
+    from swarmlet.cli.wait.progress import wait_for_services
+
     paused = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
     services = [
         service
         for service in client.find(pb.Service)
-        if service.id in begun.service_ids
+        if service.id in ids
         and not service.HasField("job_status")
         and service.update_status.state not in paused
     ]
-    wait_for_services(client, services, timeout=given["wait_timeout"], quiet=given["quiet"])
+    wait_for_services(client, services, timeout=timeout, quiet=quiet)
 
 
 def follow_move(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:

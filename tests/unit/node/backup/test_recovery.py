@@ -87,7 +87,7 @@ def test_a_restored_cluster_is_the_same_with_a_new_manager(left: Left, tmp_path:
     found_from_backup(
         tmp_path / "new" / "raft",
         keys_of(tmp_path / "new"),
-        header,
+        pb.RestoreRequest(header=header),
         store,
         node_id="new",
         address="10.0.0.9:2377",

@@ -1,0 +1,236 @@
+"""The steps of `swarm restore`: state, nodes, volumes, services.
+
+From the first step on, what remains to be done follows from the swarm itself: `Cluster.recovery` has the
+hosts, and a claim for a node that is gone is a volume to restore. So a second run finishes the first, and
+never replaces data that services have written since.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from copy import deepcopy
+from datetime import datetime
+from functools import partial
+from typing import NamedTuple
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.jobs import is_job
+from swarmlet.api.taskstate import is_desired
+from swarmlet.api.volumes import SHARED, is_moving, volume_names
+from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.context import select
+from swarmlet.cli.commands.volume.restore import restore_volume
+from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.provision import enroll
+from swarmlet.cli.provision.host import Host, Refused
+from swarmlet.cli.provision.repository import Repository
+from swarmlet.cli.requests import warn
+
+_MOVE_TIMEOUT_SECONDS = 120.0
+_POLL_SECONDS = 1.0
+
+
+class Settings(NamedTuple):
+    join: pb.SwarmJoinRequest
+    at: datetime | None
+    swarm_id: str
+    context: str
+    kernel_settings: bool
+    wait_timeout_seconds: float
+
+
+def recover(
+    options: GlobalOptions, hosts: Sequence[Host], repository: Repository, settings: Settings
+) -> None:
+    """Raises CliError, at the end also with all that was not brought back."""
+    fail_with(failures_of(Host.check, hosts))
+    if twice := [name for name, count in Counter(host.hostname for host in hosts).items() if count > 1]:
+        raise CliError(
+            f'several hosts are named {twice[0]}: rename them with "hostnamectl set-hostname NAME"'
+        )
+    if hosts[0].membership is None:
+        _restore_state(options, hosts, repository, settings)
+    recovery = _recovery_of(options, hosts)
+    context = enroll.adopt_manager(options, hosts[0], settings.context)
+    select(context)
+    options = options._replace(host="", context=context)
+    client = options.connect()
+    if recovery.holds_tasks:
+        _join(options, hosts, recovery, settings)
+    missing = _restore_volumes(client, recovery, settings.at)
+    if recovery.holds_tasks:
+        _start_services(client, recovery)
+    missing += _wait_for_services(client, settings.wait_timeout_seconds)
+    warn(recovery.notes, "WARNING: change this in your own files too: ")
+    warn([SCHEDULES_PAUSED])
+    if missing:
+        raise CliError("\n- ".join(["The swarm is restored, except for:", *missing]))
+    addresses = ", ".join(sorted(node.status.addr for node in client.find(pb.Node)))
+    click.echo(f"The swarm is restored, and its services run. Its nodes' addresses are now {addresses}.")
+
+
+def _restore_state(
+    options: GlobalOptions, hosts: Sequence[Host], repository: Repository, settings: Settings
+) -> None:
+    first = hosts[0]
+    fail_with(failures_of(enroll.check_outside, hosts))
+    first.install(kernel_settings=settings.kernel_settings)
+    with first.step("read the repository"):
+        header, state = repository.read_state(first, swarm_id=settings.swarm_id, at=settings.at)
+    first.say(f"restoring the state of {header.time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC")
+    request = pb.RestoreRequest(
+        header=header,
+        advertise_addr=settings.join.advertise_addr,
+        data_path_addr=settings.join.data_path_addr,
+        recovery=pb.RecoveryRequest(
+            hostnames=[host.hostname for host in hosts],
+            repository=repository.url,
+            image=repository.image,
+            credentials=repository.secret,
+        ),
+    )
+    enroll.restore_state(options, first, request, state)
+
+
+def _recovery_of(options: GlobalOptions, hosts: Sequence[Host]) -> pb.Recovery:
+    """Returns the plan of the first host's swarm. Raises StepFailed unless it is for these hosts."""
+    first = hosts[0]
+    with first.step("check the host"):
+        client = enroll.connect(options, first)
+        if not client.read(client.local.Info, pb.SwarmInfoRequest()).schedules_paused:
+            raise Refused(
+                'it is part of a swarm that is in use. "swarmlet volume restore" brings single volumes back; '
+                f'to give that swarm up, first run "swarmlet -H {first.destination.url} swarm leave --force"'
+            )
+        recovery: pb.Recovery = client.get(pb.Cluster).recovery
+        planned = [host.hostname for host in recovery.hosts]
+        if sorted(planned) != sorted(host.hostname for host in hosts):
+            raise Refused(
+                f"its swarm is being restored on {', '.join(planned)}: name the same hosts again, or start "
+                f'anew after "swarmlet -H ssh://USER@HOST swarm leave --force" for each'
+            )
+    if first.membership is not None:
+        first.say(f"continuing the restore of the state of {recovery.backup_time.ToDatetime():%F %T} UTC")
+    return recovery
+
+
+def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, settings: Settings) -> None:
+    """Makes each host a node with the role and labels of those that it replaces."""
+    from swarmlet.cli.commands.network.diagnose import diagnose
+
+    planned = {host.hostname: host for host in recovery.hosts}
+    client = options.connect()
+    for host in hosts:
+        plan = planned[host.hostname]
+        if host is not hosts[0]:
+            role = "manager" if plan.spec.role == pb.NODE_ROLE_MANAGER else ""
+            request = deepcopy(settings.join)
+            enroll.add_nodes(options, [host], request, role=role, kernel_settings=settings.kernel_settings)
+
+        def label(node: pb.Node, plan: pb.RecoveryHost = plan) -> None:
+            node.spec.labels.update({**plan.spec.labels, **node.spec.labels})
+
+        with host.step("label the node"):
+            client.update(pb.Node, enroll.node_id_of(options, host), label)
+        if plan.replaces:
+            host.say(f"{host.hostname} takes the place of {', '.join(sorted(set(plan.replaces.values())))}")
+    if len(hosts) > 1 and not diagnose(client, "", as_json=False):
+        warn(['WARNING: the network has the problems above; see "swarmlet network diagnose"'])
+
+
+def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None) -> list[str]:
+    """Returns what could not be restored. Raises CliError if that must keep all services from starting."""
+    missing = []
+    successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
+    for copy in recovery.copies if recovery.holds_tasks else ():
+        request = pb.RestoreVolumeRequest(
+            name=copy.name, replica=copy.replica, node=successors[copy.node_id], origin=copy.hostname, at=at
+        )
+        # No claim would keep its tasks from starting without the data, so other errors end the command.
+        try:
+            restore_volume(client, request)
+        except NotFound:
+            warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
+    # A replacement of an interrupted run may still be under way.
+    enroll.wait_until(
+        lambda: "a volume is still being moved" * any(map(is_moving, _lost_claims(client))),
+        _MOVE_TIMEOUT_SECONDS,
+    )
+    restored: set[tuple[str, int]] = set()
+    for spec in (claim.spec for claim in _lost_claims(client)):
+        if (spec.name, spec.replica) in restored:
+            continue
+        volume = spec.name if spec.replica == SHARED else f"--replica {spec.replica} {spec.name}"
+        try:
+            result = restore_volume(
+                client, pb.RestoreVolumeRequest(name=spec.name, replica=spec.replica, at=at)
+            )
+            restored |= {(name, SHARED) for name in result.volumes if name != spec.name}
+        except CliError as error:
+            reason = str(error).removeprefix("Error response from daemon: ").rstrip(".")
+            if isinstance(error, NotFound):
+                missing.append(
+                    f'{reason}. To start its services without it: "swarmlet volume release {volume}"'
+                )
+            else:
+                missing.append(f"volume {spec.name}: {reason}\n  Run the command again when that is mended.")
+    return missing
+
+
+def _lost_claims(client: Client) -> list[pb.VolumeClaim]:
+    nodes = {node.id for node in client.find(pb.Node)}
+    return [
+        copy.claim for copy in client.find(pb.Volume) if copy.HasField("claim") and copy.node_id not in nodes
+    ]
+
+
+def _start_services(client: Client, recovery: pb.Recovery) -> None:
+    def set_availability(host: pb.RecoveryHost, node: pb.Node) -> None:
+        node.spec.availability = host.spec.availability
+
+    for host in recovery.hosts:
+        if host.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
+            client.update(pb.Node, host.hostname, partial(set_availability, host))
+    client.update(pb.Cluster, None, release_tasks=True)
+
+
+def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
+    """Waits for all services but those that lack a volume. Returns those that do not run, with the reason."""
+    click.echo("Waiting for the services to start", err=True)
+    lost = {claim.spec.name for claim in _lost_claims(client)}
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        stalled = _not_running(client)
+        is_hopeless = all(
+            task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
+            for task in stalled.values()
+        )
+        if is_hopeless or time.monotonic() > deadline:
+            return [
+                f"service {name}: {(task and task.status.err) or 'it is still starting'}"
+                for name, task in sorted(stalled.items())
+            ]
+        time.sleep(_POLL_SECONDS)
+
+
+def _not_running(client: Client) -> dict[str, pb.Task | None]:
+    """Returns the services that lack tasks, each with the task that best says why."""
+    tasks_of = defaultdict(list)
+    for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):
+        if not task.one_off:
+            tasks_of[task.service_id].append(task)
+    stalled = {}
+    for service in client.find(pb.Service, status=True):
+        tasks, status = tasks_of[service.id], service.service_status
+        waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
+        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and not waiting
+        if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
+            failed = [task for task in tasks if task.status.err]
+            stalled[service.spec.name] = next(reversed(failed or waiting), None)
+    return stalled

@@ -1,0 +1,343 @@
+"""`volume restore`: fills a new volume from the backup repository, then lets it replace the present one.
+
+The present volume and its tasks are untouched until the new one is complete. The filling lasts as long as the
+client's call; the replacement is a move, which any leader finishes. What a lost node or leader leaves of a
+filling is removed by the next restore of that volume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from swarmlet.api import pb
+from swarmlet.api.backups.layout import DUMP, VOLUME, newest, volume_path
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
+from swarmlet.api.ids import new_id
+from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.api.volumes import NAME_LENGTH_MAX, SHARED, VolumeKey, is_moving, local_mounts, volume_keys
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.references import find_node
+from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.dump_loader import DumpLoader
+from swarmlet.control.resources.restic import Restic
+from swarmlet.control.resources.runs import Runs
+from swarmlet.control.resources.volume_calls import call_node, complete_call
+from swarmlet.control.resources.volume_moves import (
+    SPARE_BYTES,
+    begin_replacement,
+    check_replacement,
+    kept_name,
+)
+from swarmlet.control.resources.volumes import check_not_moving, key_of
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
+from swarmlet.store.watch import WatchOverflow
+from swarmlet.util.quantities import format_size
+from swarmlet.util.task_set import to_the_end
+
+FILLED_SUFFIX = ".swarmlet-restore"
+UNUSED_TIMEOUT_SECONDS = 120.0
+"""How long the tasks that have filled a volume may take to stop."""
+
+
+@dataclass
+class _Plan:
+    snapshot: pb.BackupSnapshot
+    node: pb.Node
+    keys: list[VolumeKey]
+    """The volumes that are replaced: a dump fills all that belong to its service alone."""
+    service: pb.Service | None
+    is_claimed: bool
+    """False for a copy that one node has for itself, as the tasks of a global service do."""
+
+
+@dataclass
+class Restores:
+    store: Store
+    agents: AgentCaller
+    runs: Runs
+    restic: Restic
+    now: Callable[[], datetime]
+    rng: random.Random
+    _filling: set[str] = field(default_factory=set)
+
+    async def restore(
+        self, request: pb.RestoreVolumeRequest, *, own_id: str
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
+        view, key = self.store.view, key_of(request.name, request.replica)
+        node = find_node(view, request.node, own_id=own_id) if request.node else None
+        snapshots = await self.restic.snapshots("--host", the_cluster(view).id)
+        plan = _plan(view, key, _choose_snapshot(view, key, snapshots, request, node), node, request.origin)
+        names = {each.name for each in plan.keys}
+        if busy := names & self._filling:
+            raise FailedPrecondition(f"volume {min(busy)} is being restored already")
+        response = pb.RestoreVolumeResponse(
+            snapshot=plan.snapshot, hostname=view.hostname(plan.node.id), volumes=sorted(names)
+        )
+        self._filling |= names
+        try:
+            await self._prepare(plan)
+            yield response
+            result = deepcopy(response)
+            result.warnings.extend(await self._fill(plan))
+            await self._until_unused(plan)
+            users = [task for each in plan.keys for task in users_of(view, each) if is_desired(task)]
+            result.service_ids.extend(sorted({task.service_id for task in users}))
+            result.kept.extend(await (self._replace(plan) if plan.is_claimed else self._install(plan)))
+        finally:
+            await to_the_end(self._clean_up(plan))
+        result.is_done = True
+        yield result
+
+    async def _prepare(self, plan: _Plan) -> None:
+        """Checks all that can be known before the data is read."""
+        view, hostname = self.store.view, self.store.view.hostname(plan.node.id)
+        for key in plan.keys:
+            (check_replacement if plan.is_claimed else _check_unused)(view, key, plan.node)
+        await self._until_unused(plan)
+        await self._remove_filled(plan)
+        facts = await self._inspect(plan.node.id, _filled(plan.keys[0].name))
+        if facts.free_bytes < plan.snapshot.size_bytes + SPARE_BYTES:
+            raise FailedPrecondition(
+                f"node {hostname} has no room for the backup of {format_size(plan.snapshot.size_bytes, 3)}: "
+                f"{format_size(facts.free_bytes, 3)} are free. Make room, or choose another node with --node"
+            )
+
+    async def _fill(self, plan: _Plan) -> list[str]:
+        """Returns warnings."""
+        snapshot, node_id = plan.snapshot, plan.node.id
+        filled = {key.name: _filled(key.name) for key in plan.keys}
+        if snapshot.kind == DUMP:
+            assert plan.service is not None
+            loader = DumpLoader(self.store, self.agents, self.runs, self.restic, plan.service, node_id)
+            return await loader.load(snapshot, filled, self.now())
+        mount = pb.Mount(
+            type=pb.MOUNT_TYPE_VOLUME, source=filled[snapshot.volume], target=volume_path(snapshot.volume)
+        )
+        for task in users_of(self.store.view, plan.keys[0])[:1]:
+            for used in local_mounts(task.spec):
+                if used.source == snapshot.volume:
+                    mount.volume_options.labels.update(used.volume_options.labels)
+        # To "/", because a restore of the directory itself loses its owner and mode. Without a lock, so that
+        # neither a stale one nor read-only credentials are in the way; restic verifies all that it reads.
+        arguments = ["restore", "--no-lock", "--quiet", "--sparse", "--target", "/", snapshot.id]
+        await self.restic.run(arguments, node_id=node_id, mounts=[mount])
+        return []
+
+    async def _replace(self, plan: _Plan) -> list[pb.Volume]:
+        """Moves the claims. Returns the copies that are kept as superseded."""
+        view, move_id = self.store.view, new_id(self.rng)
+        before = {key: claim_of(view, key) for key in plan.keys}
+
+        def begin(tx: Transaction) -> None:
+            node = find_node(view, plan.node.id, own_id="")
+            for key in plan.keys:
+                begin_replacement(
+                    tx, key, node, filled=_filled(key.name), operation_id=move_id, now=self.now()
+                )
+
+        # If the client leaves now, the clean-up has to know whether the move has begun.
+        await to_the_end(self.store.update(begin))
+        await self._until(lambda: not _are_moving(view, plan))
+        kept = []
+        for key, old in before.items():
+            move = (claim_of(view, key) or pb.VolumeClaim()).move
+            if move.operation_id != move_id or move.state != pb.VOLUME_MOVE_STATE_DONE:
+                raise FailedPrecondition(
+                    f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
+                )
+            kept += await self._kept(plan.node.id, move.kept_as)
+            if old is not None and old.spec.node_id != plan.node.id and view.nodes.get(old.spec.node_id):
+                kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname))
+        return kept
+
+    async def _install(self, plan: _Plan) -> list[pb.Volume]:
+        """Replaces a node's own copies, which have no claim. Returns those that are kept as superseded."""
+        view, kept = self.store.view, []
+        for name in (key.name for key in plan.keys):
+            mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
+            install = pb.VolumeInstall(filled=_filled(name), kept_as=kept_name(name, self.now()), mark=mark)
+            call = pb.VolumeCall(name=name, install=install)
+            await to_the_end(complete_call(view, self.agents, plan.node.id, call))
+            kept += await self._kept(plan.node.id, install.kept_as)
+        return kept
+
+    async def _kept(self, node_id: str, name: str) -> list[pb.Volume]:
+        exists = (await self._inspect(node_id, name)).exists
+        return [pb.Volume(name=name, hostname=self.store.view.hostname(node_id))] if exists else []
+
+    async def _clean_up(self, plan: _Plan) -> None:
+        try:
+            with suppress(SwarmletError):
+                if not _are_moving(self.store.view, plan):
+                    await self._until_unused(plan)
+                    await self._remove_filled(plan)
+        finally:
+            self._filling -= {key.name for key in plan.keys}
+
+    async def _remove_filled(self, plan: _Plan) -> None:
+        view = self.store.view
+        for name in (_filled(key.name) for key in plan.keys):
+            holders = [n.id for n in view.nodes.find("volume", name) if n.status.state == pb.NODE_STATE_READY]
+            for node_id in {plan.node.id, *holders}:
+                if (await self._inspect(node_id, name)).exists:
+                    await complete_call(view, self.agents, node_id, pb.VolumeCall(name=name, remove=True))
+
+    async def _until_unused(self, plan: _Plan) -> None:
+        """Waits until no task writes to the new volumes any more."""
+        view, names = self.store.view, [_filled(key.name) for key in plan.keys]
+
+        def is_writing(task: pb.Task) -> bool:
+            node = view.nodes.get(task.node_id)
+            return is_occupying(task) and node is not None and node.status.state != pb.NODE_STATE_DOWN
+
+        try:
+            async with asyncio.timeout(UNUSED_TIMEOUT_SECONDS):
+                await self._until(
+                    lambda: (
+                        not any(
+                            is_writing(t) for name in names for t in view.tasks.find("local_volume", name)
+                        )
+                    )
+                )
+        except TimeoutError:
+            raise FailedPrecondition(f"a task still uses volume {names[0]}: try again later") from None
+
+    async def _until(self, is_so: Callable[[], bool]) -> None:
+        with self.store.watching() as watcher:
+            while not is_so():
+                with suppress(WatchOverflow):
+                    await watcher.next()
+
+    async def _inspect(self, node_id: str, name: str) -> pb.VolumeFacts:
+        call = pb.VolumeCall(name=name, inspect=True)
+        async with aclosing(call_node(self.store.view, self.agents, node_id, call)) as responses:
+            return (await anext(responses)).facts
+
+
+def _choose_snapshot(
+    view: Tables,
+    key: VolumeKey,
+    snapshots: Sequence[pb.BackupSnapshot],
+    request: pb.RestoreVolumeRequest,
+    node: pb.Node | None,
+) -> pb.BackupSnapshot:
+    """Returns the newest one of the volume's files, or of a dump of a service that writes to it."""
+    found = [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
+    writers = {service.spec.name for service in view.services if key in _written_keys(service)}
+    dumps = [each for each in snapshots if each.kind == DUMP and each.service in writers]
+    saver = view.services.by_name(found[-1].service) if found else None
+    # A dump says nothing of a shared volume whose files another service backs up.
+    if saver is None or saver.spec.backup.command:
+        found = sorted([*found, *dumps], key=lambda each: each.time.ToNanoseconds())
+    at = request.at.ToDatetime(UTC) if request.HasField("at") else None
+    chosen = newest(found, at)
+    if chosen is not None and chosen.node:
+        origin = request.origin or (view.hostname(node.id) if node is not None else "")
+        origins = sorted({each.node for each in found} - {""})
+        if origin not in origins:
+            raise (NotFound if request.origin else InvalidArgument)(
+                f"volume {key.name} has backups only of {', '.join(origins)}: choose one with --origin"
+            )
+        chosen = newest([each for each in found if each.node == origin], at)
+    if chosen is None:
+        raise NotFound(f"volume {key.name} has no backup{_hint(view, snapshots, found)}")
+    return chosen
+
+
+def _hint(view: Tables, snapshots: Sequence[pb.BackupSnapshot], found: Sequence[pb.BackupSnapshot]) -> str:
+    if found:
+        return f" that old; its oldest is of {found[0].time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
+    removed = {s.service for s in snapshots if s.kind == DUMP and view.services.by_name(s.service) is None}
+    return f" (a dump of {', '.join(sorted(removed))} is found only once that service exists)" * bool(removed)
+
+
+def _plan(
+    view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
+) -> _Plan:
+    service, keys = view.services.by_name(snapshot.service), [key]
+    if snapshot.kind == DUMP:
+        assert service is not None
+        if not service.spec.backup.restore_command:
+            raise FailedPrecondition(
+                f"the backup is a dump, and service {snapshot.service} has no command that loads it: set one "
+                f'with "swarmlet service update --backup-restore-command COMMAND {snapshot.service}"'
+            )
+        shared = {each for other in view.services if other.id != service.id for each in _written_keys(other)}
+        keys += [each for each in _written_keys(service) if each != key and each not in shared]
+    is_global = service is not None and service.spec.mode.HasField("global")
+    is_claimed = claim_of(view, key) is not None or not (snapshot.node or origin or is_global)
+    if node is None and not is_claimed:
+        raise InvalidArgument(f"each node has its own volume {key.name}: choose one with --node")
+    return _Plan(snapshot, node or _choose_node(view, key), keys, service, is_claimed)
+
+
+def _written_keys(service: pb.Service) -> list[VolumeKey]:
+    """Returns the local volumes that the service's first replica writes to."""
+    template = service.spec.task_template
+    task = pb.Task(
+        slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
+    )
+    task.spec.container_spec.mounts.extend(mount for mount in local_mounts(template) if not mount.read_only)
+    return volume_keys(task, template.placement)
+
+
+def _choose_node(view: Tables, key: VolumeKey) -> pb.Node:
+    """Returns the volume's node if that can run its tasks, else the best of those that can."""
+    users = [task for task in users_of(view, key) if is_desired(task)]
+    claimed_id = (claim_of(view, key) or pb.VolumeClaim()).spec.node_id
+    others = (claim_of(view, other) for task in users for other in claimed_keys(view, task))
+    with_others = {claim.spec.node_id for claim in others if claim is not None}
+    taken = {
+        claim.spec.node_id for claim in view.volume_claims.find("name", key.name) if not claim.spec.released
+    }
+    successors = {host.hostname for host in the_cluster(view).recovery.hosts if claimed_id in host.replaces}
+    candidates = [
+        node
+        for node in view.nodes
+        if node.status.state == pb.NODE_STATE_READY
+        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+        and node.id not in taken - {claimed_id}
+        and all(node_matches(placement_of(view, task).constraints, node) for task in users)
+    ]
+    if not candidates:
+        raise FailedPrecondition(f"no active node meets the constraints of the services of volume {key.name}")
+    return max(
+        candidates,
+        key=lambda node: (
+            node.id == claimed_id,
+            any(task.node_id == node.id for task in users),
+            node.id in with_others,
+            node.description.hostname in successors,
+            key.name in node.description.volumes.names,
+            node.description.hostname,
+        ),
+    )
+
+
+def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
+    check_not_moving(view, key.name)
+    for task in view.tasks.find("local_volume", key.name):
+        if task.node_id == node.id and is_occupying(task):
+            hostname = view.hostname(node.id)
+            raise FailedPrecondition(
+                f"service {task.service_name} uses volume {key.name} on {hostname}: first stop it there, for "
+                f'example with "swarmlet service update --constraint-add node.hostname!={hostname}"'
+            )
+
+
+def _are_moving(view: Tables, plan: _Plan) -> bool:
+    return any(is_moving(claim_of(view, key) or pb.VolumeClaim()) for key in plan.keys)
+
+
+def _filled(name: str) -> str:
+    return name[: NAME_LENGTH_MAX - len(FILLED_SUFFIX)] + FILLED_SUFFIX
