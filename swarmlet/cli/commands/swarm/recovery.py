@@ -149,9 +149,8 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
     missing = []
     successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
     for copy in recovery.copies if recovery.holds_tasks else ():
-        request = pb.RestoreVolumeRequest(
-            name=copy.name, replica=copy.replica, node=successors[copy.node_id], origin=copy.hostname, at=at
-        )
+        request = _request(copy, at)
+        request.node, request.origin = successors[copy.node_id], copy.hostname
         # No claim would keep its tasks from starting without the data, so other errors end the command.
         try:
             restore_volume(client, request)
@@ -168,9 +167,7 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
             continue
         volume = spec.name if spec.replica == SHARED else f"--replica {spec.replica} {spec.name}"
         try:
-            result = restore_volume(
-                client, pb.RestoreVolumeRequest(name=spec.name, replica=spec.replica, at=at)
-            )
+            result = restore_volume(client, _request(spec, at))
             restored |= {(name, SHARED) for name in result.volumes if name != spec.name}
         except CliError as error:
             reason = str(error).removeprefix("Error response from daemon: ").rstrip(".")
@@ -181,6 +178,13 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
             else:
                 missing.append(f"volume {spec.name}: {reason}\n  Run the command again when that is mended.")
     return missing
+
+
+def _request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolumeRequest:
+    request = pb.RestoreVolumeRequest(name=volume.name, replica=volume.replica)
+    if at is not None:
+        request.at.FromDatetime(at)
+    return request
 
 
 def _lost_claims(client: Client) -> list[pb.VolumeClaim]:

@@ -1,0 +1,137 @@
+"""The state in a backup is adapted to new hosts: names, roles, labels, constraints and claims."""
+
+import random
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.volumes import VolumeKey
+from swarmlet.api.wire import TASKS_HELD
+from swarmlet.control.recovery_plan import assign_hosts, recovery_transaction
+from tests.builders import (
+    NOW,
+    a_cluster,
+    a_global_service,
+    a_job,
+    a_node,
+    a_secret,
+    a_service,
+    a_task,
+    make_store,
+)
+from tests.unit.control.volumes import a_database
+from tests.unit.manager.harness import Cluster
+
+MANAGER, WORKER = pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER
+
+
+def former_nodes():
+    managers = [a_node(name, id=f"id-{name}", role=MANAGER) for name in ("m1", "m2", "m3")]
+    return [a_node("db", id="id-db", labels={"disk": "ssd"}), *managers]
+
+
+def recovered(*objects, hostnames=("a", "b", "c", "d")):
+    cluster = a_cluster(feature_level=4)
+    cluster.spec.backup.secret = "backup"
+    store = make_store(cluster, a_secret("backup", b"old"), *former_nodes(), *objects)
+    request = pb.RestoreRequest(
+        recovery=pb.RecoveryRequest(hostnames=hostnames, repository="s3:mirror/bucket", credentials=b"new")
+    )
+    transaction = recovery_transaction(store.view, request, now=NOW, rng=random.Random(0))
+    assert store.apply(store.applied_index + 1, transaction.SerializeToString()) is None
+    return store.view
+
+
+@pytest.mark.parametrize(
+    ("hostnames", "replaced", "managers"),
+    [
+        ("a b c d e", "m1 m2 m3 db -", "a b c"),
+        ("m3 x db m1", "m3 m2 db m1", "m3 x m1"),
+        ("a b", "m1,m3 db,m2", "a"),
+        ("db", "db,m1,m2,m3", "db"),
+    ],
+)
+def test_a_host_replaces_the_node_of_its_name_or_else_the_next(hostnames, replaced, managers):
+    hosts = assign_hosts(former_nodes(), hostnames.split())
+
+    assert [",".join(sorted(host.replaces.values())) or "-" for host in hosts] == replaced.split()
+    assert [host.hostname for host in hosts if host.spec.role == MANAGER] == managers.split()
+    assert [bool(host.spec.labels) for host in hosts] == ["db" in each for each in replaced.split()]
+
+
+def test_constraints_name_the_new_hosts_and_the_user_is_told():
+    service = a_service()
+    constraints = ["node.hostname == DB", "node.id!=id-m1", "node.labels.disk==ssd"]
+    service.spec.task_template.placement.constraints[:] = constraints
+
+    view = recovered(service)
+
+    rewritten = view.services.get(service.id).spec.task_template.placement.constraints
+    assert rewritten == ["node.hostname==d", "node.hostname!=a", "node.labels.disk==ssd"]
+    assert len(view.cluster().recovery.notes) == 2 and not list(view.nodes)
+
+
+def test_the_repository_and_credentials_of_the_command_replace_those_in_the_backup():
+    view = recovered()
+
+    assert view.cluster().spec.backup.repository == "s3:mirror/bucket"
+    assert view.secrets.by_name("backup").spec.data == b"new"
+
+
+def test_an_unpinned_volume_is_claimed_for_its_lost_node_and_follows_no_namesake():
+    database = a_database()
+
+    view = recovered(database, a_task(database, node_id="id-db"), hostnames=["db"])
+
+    claim = view.volume_claims.get(VolumeKey("data").claim_id)
+    assert (claim.spec.node_id, claim.spec.hostname, claim.has_data) == ("id-db", "db (lost)", True)
+    assert not list(view.tasks)
+
+
+@pytest.mark.parametrize("placement", [{"pin_volumes": False}, {"sticky_volumes": True}])
+def test_a_volume_that_can_be_rebuilt_keeps_no_task_waiting(placement):
+    cache = a_database(**placement)
+
+    view = recovered(cache, a_task(cache, node_id="id-db"))
+
+    assert not list(view.volume_claims)
+    assert [(copy.name, copy.hostname) for copy in view.cluster().recovery.copies] == [("data", "db")]
+
+
+def test_each_copy_of_a_global_service_is_listed():
+    agent = a_global_service(task_template=a_database().spec.task_template)
+
+    view = recovered(agent, *(a_task(agent, slot=0, node_id=f"id-{name}") for name in ("db", "m1")))
+
+    assert [copy.hostname for copy in view.cluster().recovery.copies] == ["db", "m1"]
+
+
+def test_finished_jobs_stay_finished_and_an_interrupted_scheduled_run_is_dropped():
+    migration, nightly = a_job("migration"), a_job("nightly", schedule=pb.Schedule(cron="0 3 * * *"))
+    nightly.job_status.last_execution.FromDatetime(NOW)
+    done = a_task(migration, state=pb.TASK_STATE_COMPLETE, node_id="id-m1")
+
+    view = recovered(migration, nightly, done, a_task(nightly, node_id="id-m1"))
+
+    assert [task.id for task in view.tasks] == [done.id]
+    assert not view.services.get(nightly.id).job_status.HasField("last_execution")
+
+
+def test_no_task_gets_a_node_until_the_restore_releases_them():
+    def hold(holds_tasks):
+        def change(tx):
+            with tx.edit(tx.view.cluster()) as changed:
+                changed.recovery.holds_tasks = holds_tasks
+
+        return change
+
+    with Cluster(a_node()) as cluster:
+        cluster.commit(hold(True))
+        cluster.commit(lambda tx: tx.create(a_service("web")))
+        cluster.run(60)
+        assert [(task.node_id, task.status.err) for task in cluster.tasks("web")] == [("", TASKS_HELD)]
+
+        cluster.commit(hold(False))
+        cluster.run(60)
+
+        assert [task.status.state for task in cluster.tasks("web")] == [pb.TASK_STATE_RUNNING]
