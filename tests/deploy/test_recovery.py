@@ -131,7 +131,7 @@ def story(tmp_path_factory):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
-            postgres.write_image(client.directory / "shop.tar")
+            postgres.write_image(client.directory / "shop.tar", ["psql", "pg_dump"])
             restic.write_image(client.directory / "restic.tar")
             router_image.write(traefik.program(), client.directory / "traefik.tar")
             restic.program("garage")

@@ -97,7 +97,7 @@ def shop(tmp_path_factory):
     directory = tmp_path_factory.mktemp("restore")
     try:
         hosts.require()
-        postgres.write_image(directory / "postgres.tar")
+        postgres.write_image(directory / "postgres.tar", ["psql", "pg_dump"])
         restic.write_image(directory / "restic.tar")
         restic.program("garage")
     except (SwarmletError, EngineMissing) as reason:

@@ -270,6 +270,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
                 _registered_method=True)
+        self.RestoreVolume = channel.unary_stream(
+                '/swarmlet.v1.Control/RestoreVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
+                _registered_method=True)
         self.StartBackup = channel.unary_unary(
                 '/swarmlet.v1.Control/StartBackup',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupRequest.SerializeToString,
@@ -652,6 +657,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RestoreVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StartBackup(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1004,6 +1015,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.MoveVolume,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.SerializeToString,
+            ),
+            'RestoreVolume': grpc.unary_stream_rpc_method_handler(
+                    servicer.RestoreVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.SerializeToString,
             ),
             'StartBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.StartBackup,
@@ -2370,6 +2386,33 @@ class Control:
             '/swarmlet.v1.Control/MoveVolume',
             swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/RestoreVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -92,6 +92,7 @@ class ControlStub:
     ImportVolume: _grpc.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]
     RemoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]
     MoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]
+    RestoreVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]
     StartBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]
     ListSnapshots: _grpc.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]
@@ -163,6 +164,7 @@ class ControlAsyncStub(ControlStub):
     ImportVolume: _aio.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     MoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]  # type: ignore[assignment]
+    RestoreVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     StartBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]  # type: ignore[assignment]
     ListSnapshots: _aio.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]  # type: ignore[assignment]
@@ -513,6 +515,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.MoveVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.MoveVolumeResponse], _abc.AsyncIterator[_control_pb2.MoveVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RestoreVolume(
+        self,
+        request: _control_pb2.RestoreVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.RestoreVolumeResponse], _abc.AsyncIterator[_control_pb2.RestoreVolumeResponse]]: ...
 
     @_abc_1.abstractmethod
     def StartBackup(
