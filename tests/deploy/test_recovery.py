@@ -42,8 +42,8 @@ services:
       pin_volumes: true
       backup:
         cron: "* * * * *"
-        command: pg_dump -h 127.0.0.1 -U postgres --clean --if-exists
-        restore_command: psql -h 127.0.0.1 -U postgres -q -v ON_ERROR_STOP=1
+        command: pg_dumpall -h 127.0.0.1 -U postgres
+        restore_command: psql -h 127.0.0.1 -U postgres
   web:
     image: {IMAGE}
     command: busybox httpd -f -p 80 -h /www
@@ -131,7 +131,7 @@ def story(tmp_path_factory):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
-            postgres.write_image(client.directory / "shop.tar", ["psql", "pg_dump"])
+            postgres.write_image(client.directory / "shop.tar", ["psql", "pg_dump", "pg_dumpall"])
             restic.write_image(client.directory / "restic.tar")
             router_image.write(traefik.program(), client.directory / "traefik.tar")
             restic.program("garage")

@@ -74,6 +74,27 @@ async def test_every_push_is_rolled_out_whenever_the_leader_dies(stage: Scenario
 
 
 @story()
+async def test_a_restored_swarm_follows_no_tag_until_it_is_resumed(stage: Scenario) -> None:
+    service_id = await following(stage, seconds=2)
+    store = stage.world.leader().store
+
+    def pause(transaction):
+        with transaction.edit(transaction.view.cluster()) as changed:
+            changed.recovery.SetInParent()
+
+    await store.update(pause)
+    await asyncio.sleep(1.0)
+    stage.world.registry.digests[TAG] = digest(2)
+    await asyncio.sleep(20.0)
+    assert digest_of(stage.service(service_id).spec) == digest(1)
+
+    version = store.view.cluster().version.index
+    await stage.write("update_cluster", pb.UpdateClusterRequest(version=version, resume_schedules=True))
+
+    await until_running(stage, service_id, digest(2))
+
+
+@story()
 async def test_an_image_that_was_rolled_back_is_left_alone_by_every_leader(stage: Scenario) -> None:
     service_id = await following(stage, on_failure=pb.FAILURE_ACTION_ROLLBACK, monitor_seconds=5.0)
     stage.world.registry.digests[TAG] = digest(2, is_broken=True)
