@@ -82,7 +82,7 @@ async def test_a_restored_swarm_follows_no_tag_until_it_is_resumed(stage: Scenar
         with transaction.edit(transaction.view.cluster()) as changed:
             changed.recovery.SetInParent()
 
-    await store.update(pause)
+    await stage.world.in_process(stage.leader(), lambda: store.update(pause))
     await asyncio.sleep(1.0)
     stage.world.registry.digests[TAG] = digest(2)
     await asyncio.sleep(20.0)

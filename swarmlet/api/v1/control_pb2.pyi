@@ -152,6 +152,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     NOTIFY_URL_FIELD_NUMBER: _builtins.int
     RESUME_SCHEDULES_FIELD_NUMBER: _builtins.int
+    RELEASE_TASKS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     version: _builtins.int
     rotate_worker_token: _builtins.bool
@@ -161,6 +162,8 @@ class UpdateClusterRequest(_message.Message):
     """Where the leader posts problems; empty: nowhere. Absent: as before."""
     resume_schedules: _builtins.bool
     """Ends the pause that began with `swarm restore`."""
+    release_tasks: _builtins.bool
+    """Clears Recovery.holds_tasks."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     def __init__(
@@ -174,10 +177,11 @@ class UpdateClusterRequest(_message.Message):
         rotate_unlock_key: _builtins.bool = ...,
         notify_url: _builtins.str | None = ...,
         resume_schedules: _builtins.bool = ...,
+        release_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "release_tasks", b"release_tasks", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__notify_url: _TypeAlias = _typing.Literal["notify_url"]  # noqa: Y015
     _WhichOneofArgType__notify_url: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url"]  # noqa: Y015
@@ -1932,6 +1936,92 @@ class ListSnapshotsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListSnapshotsResponse: _TypeAlias = ListSnapshotsResponse  # noqa: Y015
+
+@_typing.final
+class RestoreVolumeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    replica: _builtins.int
+    node: _builtins.str
+    """A reference, as in GetNodeRequest. Empty: the volume's node if it can run its tasks, else another."""
+    origin: _builtins.str
+    """As BackupSnapshot.node; empty: the hostname of `node`."""
+    @_builtins.property
+    def at(self) -> _timestamp_pb2.Timestamp:
+        """Absent: the newest snapshot."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        replica: _builtins.int = ...,
+        node: _builtins.str = ...,
+        at: _timestamp_pb2.Timestamp | None = ...,
+        origin: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "name", b"name", "node", b"node", "origin", b"origin", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreVolumeRequest: _TypeAlias = RestoreVolumeRequest  # noqa: Y015
+
+@_typing.final
+class RestoreVolumeResponse(_message.Message):
+    """One when the filling begins, and one at the end."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    hostname: _builtins.str
+    is_done: _builtins.bool
+    @_builtins.property
+    def snapshot(self) -> Global___BackupSnapshot: ...
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A dump may fill several."""
+
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]:
+        """The copies with the former data."""
+
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those whose tasks start again."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        snapshot: Global___BackupSnapshot | None = ...,
+        hostname: _builtins.str = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        is_done: _builtins.bool = ...,
+        kept: _abc.Iterable[Global___Volume] | None = ...,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "is_done", b"is_done", "kept", b"kept", "service_ids", b"service_ids", "snapshot", b"snapshot", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreVolumeResponse: _TypeAlias = RestoreVolumeResponse  # noqa: Y015
 
 @_typing.final
 class StartBackupRequest(_message.Message):
@@ -4040,24 +4130,65 @@ class RestoreRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     ADVERTISE_ADDR_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDR_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
     advertise_addr: _builtins.str
     state: _builtins.bytes
+    data_path_addr: _builtins.str
     @_builtins.property
     def header(self) -> Global___BackupHeader: ...
+    @_builtins.property
+    def recovery(self) -> Global___RecoveryRequest:
+        """For `swarm restore`: the former nodes are gone, and schedules are to be paused."""
+
     def __init__(
         self,
         *,
         header: Global___BackupHeader | None = ...,
         advertise_addr: _builtins.str = ...,
         state: _builtins.bytes = ...,
+        data_path_addr: _builtins.str = ...,
+        recovery: Global___RecoveryRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "recovery", b"recovery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "header", b"header", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_addr", b"advertise_addr", "data_path_addr", b"data_path_addr", "header", b"header", "recovery", b"recovery", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreRequest: _TypeAlias = RestoreRequest  # noqa: Y015
+
+@_typing.final
+class RecoveryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOSTNAMES_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    """They replace the settings and the secret's data in the backup; the image only if it is given."""
+    image: _builtins.str
+    credentials: _builtins.bytes
+    @_builtins.property
+    def hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of the new hosts; the first is the one that restores."""
+
+    def __init__(
+        self,
+        *,
+        hostnames: _abc.Iterable[_builtins.str] | None = ...,
+        repository: _builtins.str = ...,
+        image: _builtins.str = ...,
+        credentials: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "hostnames", b"hostnames", "image", b"image", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryRequest: _TypeAlias = RecoveryRequest  # noqa: Y015
 
 @_typing.final
 class RestoreResponse(_message.Message):

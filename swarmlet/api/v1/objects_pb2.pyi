@@ -650,6 +650,10 @@ class Recovery(_message.Message):
     BACKUP_TIME_FIELD_NUMBER: _builtins.int
     HOSTS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    HOLDS_TASKS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    holds_tasks: _builtins.bool
+    """Until the hosts have joined and the volumes are restored, only one-off tasks get a node."""
     @_builtins.property
     def backup_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -658,16 +662,22 @@ class Recovery(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What was changed so that services can run on the new hosts."""
 
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeClaimSpec]:
+        """The former nodes' volumes that were in use and have no claim."""
+
     def __init__(
         self,
         *,
         backup_time: _timestamp_pb2.Timestamp | None = ...,
         hosts: _abc.Iterable[Global___RecoveryHost] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        holds_tasks: _builtins.bool = ...,
+        copies: _abc.Iterable[Global___VolumeClaimSpec] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup_time", b"backup_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time", b"backup_time", "hosts", b"hosts", "notes", b"notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time", b"backup_time", "copies", b"copies", "holds_tasks", b"holds_tasks", "hosts", b"hosts", "notes", b"notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -677,13 +687,33 @@ Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
 class RecoveryHost(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ReplacesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOSTNAME_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     @_builtins.property
-    def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The hostnames of the former nodes whose place it takes."""
+    def replaces(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The former nodes whose place it takes: hostnames by id."""
 
     @_builtins.property
     def spec(self) -> _specs_pb2.NodeSpec:
@@ -693,7 +723,7 @@ class RecoveryHost(_message.Message):
         self,
         *,
         hostname: _builtins.str = ...,
-        replaces: _abc.Iterable[_builtins.str] | None = ...,
+        replaces: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         spec: _specs_pb2.NodeSpec | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015

@@ -23,6 +23,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import NAME_LENGTH_MAX, SHARED, VolumeKey, is_moving, local_mounts, volume_keys
 from swarmlet.control.agents import AgentCaller
+from swarmlet.control.recovery_plan import LOST
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.control.resources.dump_loader import DumpLoader
@@ -242,7 +243,8 @@ def _choose_snapshot(
     at = request.at.ToDatetime(UTC) if request.HasField("at") else None
     chosen = newest(found, at)
     if chosen is not None and chosen.node:
-        origin = request.origin or (view.hostname(node.id) if node is not None else "")
+        claimed = (claim_of(view, key) or pb.VolumeClaim()).spec.hostname.removesuffix(LOST)
+        origin = request.origin or claimed or (view.hostname(node.id) if node is not None else "")
         origins = sorted({each.node for each in found} - {""})
         if origin not in origins:
             raise (NotFound if request.origin else InvalidArgument)(
