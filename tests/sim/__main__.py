@@ -2,10 +2,11 @@
 
 With `--kind raft` each seed is a schedule of raft alone, with `--kind weak-power` one in
 which power fails while something is being written, with `--kind cluster` one of whole
-clusters, with `--kind all` (the default) one of these by turns. Prints a line per
-violating seed with the command that replays it, then totals. Of the schedules that
-violate the same, the first is made as small as it can be and kept in a file, which
-`--replay` plays; not with `--no-shrink`.
+clusters, with `--kind operator` one of an operator's commands for a stack, with
+`--kind all` (the default) one of these by turns. Prints a line per violating seed with
+the command that replays it, then totals. Of the schedules that violate the same, the
+first is made as small as it can be and kept in a file, which `--replay` plays; not with
+`--no-shrink`. For the operator, its story is printed too.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def main() -> int:
     began = time.monotonic()
     outcomes: list[Outcome] = []
     bad = 0
-    shrunk: set[str] = set()
+    seen: set[str] = set()
     seconds = None if options.minutes is None else options.minutes * 60
     for outcome in search(
         options.kind, seeds_of(options), jobs=options.jobs, seconds=seconds, without=options.without
@@ -49,13 +50,13 @@ def main() -> int:
         if outcome.violations:
             bad += 1
             report(outcome, options)
-            if options.shrink and (what := gist(outcome.violations[0])) not in shrunk:
+            if (what := gist(outcome.violations[0])) not in seen:
                 # One defect is often found by many seeds.
-                shrunk.add(what)
-                shrink(outcome, options)
+                seen.add(what)
+                tell_story(shrink(outcome, options) if options.shrink else outcome)
         keep_history(outcome, options)
         # Only the totals are asked for later.
-        outcome.history = []
+        outcome.history, outcome.story = [], []
     hours = sum(outcome.virtual_seconds for outcome in outcomes) / 3600
     kinds = Counter(outcome.kind for outcome in outcomes)
     say(
@@ -82,9 +83,9 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--shrink-minutes", type=float, default=5.0, help="how long, for each (default: 5)")
     parser.add_argument("--out", metavar="DIRECTORY", type=Path, default=Path())
     parser.add_argument("--replay", metavar="FILE", type=Path, help="play a schedule that was kept")
-    parser.add_argument("--history", metavar="FILE", type=Path, help="what happened in the last cluster seed")
+    parser.add_argument("--history", metavar="FILE", type=Path, help="all events of the last seed")
     parser.add_argument(
-        "--without", metavar="NAME", action="append", default=[], help="a variant of tests.sim.mutants"
+        "--without", metavar="NAME", action="append", default=[], help="from mutants or operator_mutants"
     )
     return parser.parse_args()
 
@@ -103,11 +104,18 @@ def report(outcome: Outcome, options: argparse.Namespace) -> None:
     say(f"  replay: {outcome.replay}{without(options)}")
 
 
-def shrink(outcome: Outcome, options: argparse.Namespace) -> None:
+def tell_story(outcome: Outcome) -> None:
+    for line in outcome.story:
+        say(f"  {line}")
+
+
+def shrink(outcome: Outcome, options: argparse.Namespace) -> Outcome:
+    """Returns the outcome of the smallest schedule."""
     schedule = schedule_of(outcome.kind, outcome.seed)
     with broken(options.without):
         shrinking = Shrinking(schedule, outcome.violations, seconds=options.shrink_minutes * 60)
         small = shrinking.run()
+        small_outcome = play(small)
     path = options.out / f"sim-{small.kind}-{small.seed}.json"
     path.write_text(small.to_json() + "\n")
     say(
@@ -120,6 +128,7 @@ def shrink(outcome: Outcome, options: argparse.Namespace) -> None:
     if len(lines) > LINES_MAX:
         say(f"    and {len(lines) - LINES_MAX} more")
     say(f"  replay: python -m tests.sim --replay {path}{without(options)}")
+    return small_outcome
 
 
 def without(options: argparse.Namespace) -> str:
@@ -130,6 +139,7 @@ def replay(options: argparse.Namespace) -> int:
     with broken(options.without):
         outcome = play(Schedule.from_json(options.replay.read_text()))
     keep_history(outcome, options)
+    tell_story(outcome)
     say("\n".join(outcome.violations) or "nothing is violated")
     return 1 if outcome.violations else 0
 

@@ -150,12 +150,12 @@ def _faults(rng: random.Random, names: list[str], seconds: float) -> Iterator[St
             minutes = rng.choice([-600, -90, -5, -0.2, 0.2, 5, 90, 600])
             yield Step(at, "jump", {"name": rng.choice(names), "minutes": minutes})
         else:
-            act, args = _fault(rng, names)
+            act, args = random_fault(rng, names)
             yield Step(at, act, args)
         at += rng.expovariate(rate)
 
 
-def _fault(rng: random.Random, names: list[str]) -> tuple[str, dict[str, Any]]:
+def random_fault(rng: random.Random, names: list[str]) -> tuple[str, dict[str, Any]]:
     args: dict[str, Any] = {
         "name": rng.choice(names) if rng.random() < 0.7 else "leader",
         "seconds": rng.uniform(0.05, rng.choice([0.3, 1.0, 4.0, 12.0])),

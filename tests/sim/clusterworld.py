@@ -49,6 +49,8 @@ class ClusterWorld:
         snapshot_entries: int = 10_000,
         heartbeat_seconds: float = 0.1,
         election_seconds: float = 0.5,
+        new_engine: Callable[..., Engine] = Engine,
+        id_prefix: str = "",
     ) -> None:
         """Elections begin after `election_seconds` of silence, and at most twice as many."""
         self.rng = random.Random(f"world {seed}")
@@ -63,7 +65,7 @@ class ClusterWorld:
             snapshot_entries=snapshot_entries,
         )
         self.sync_seconds = sync_seconds
-        self.manager_names = [f"m{i}" for i in range(managers)]
+        self.manager_names = [f"{id_prefix}m{i}" for i in range(managers)]
         self.hosts: dict[str, Host] = {}
         self.invariants = InvariantChecker(self.hosts, calm_since=lambda: self.calm_since)
         # In half of all clusters, also those of few nodes.
@@ -74,8 +76,8 @@ class ClusterWorld:
         self.began = self.time()
         self._dead: list[Process] = []
         self._processes: list[Process] = []
-        for name in [*self.manager_names, *(f"w{i}" for i in range(workers))]:
-            engine = Engine(name, is_peaceful=lambda: self.is_peaceful, observer=self.invariants)
+        for name in [*self.manager_names, *(f"{id_prefix}w{i}" for i in range(workers))]:
+            engine = new_engine(name, is_peaceful=lambda: self.is_peaceful, observer=self.invariants)
             rng = random.Random(f"{name} {seed}")
             self.hosts[name] = Host(name, name in self.manager_names, engine, rng)
             self.hosts[name].disk.found(self.manager_names)
@@ -134,8 +136,8 @@ class ClusterWorld:
         await leader.store.update(write)
 
     def _all_ready(self) -> bool:
-        nodes = list(self.invariants.truth.view.nodes)
-        return len(nodes) == len(self.hosts) and all(n.status.state == pb.NODE_STATE_READY for n in nodes)
+        nodes = [self.invariants.truth.view.nodes.get(name) for name in self.hosts]
+        return all(node is not None and node.status.state == pb.NODE_STATE_READY for node in nodes)
 
     # ---- life and death
 

@@ -65,12 +65,18 @@ class _EngineTask(_SimulatedTask):
     ended: Signal = field(default_factory=Signal)  # type: ignore[assignment]
     loop: asyncio.AbstractEventLoop | None = None
     started: Callable[[], None] = lambda: None
+    completed: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         self.running = True
         self.started()
         if self.behaviour.run_seconds is not None and self.loop is not None:
-            self.timer = self.loop.call_later(self.behaviour.run_seconds, self.end, self.behaviour.exit_code)
+            self.timer = self.loop.call_later(self.behaviour.run_seconds, self._exit)
+
+    def _exit(self) -> None:
+        if self.behaviour.exit_code == 0:
+            self.completed()
+        self.end(self.behaviour.exit_code)
 
 
 class Engine(SimulatedRuntime):
@@ -84,6 +90,8 @@ class Engine(SimulatedRuntime):
         self._observer = observer
         self.known: dict[str, pb.Task] = {}
         """Every task that was ever made here."""
+        self.changed: Callable[[], None] = lambda: None
+        """Tells the daemon that the description has changed."""
 
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
@@ -101,6 +109,9 @@ class Engine(SimulatedRuntime):
     def task_ids(self) -> list[str]:
         """Everything that this engine has something of, running or not."""
         return list(self._tasks)
+
+    def check_may_start(self, task: pb.Task) -> None:
+        """Raises TaskRejected if the engine refuses a task that it has prepared."""
 
     def stopping(self, task_id: str) -> None:
         self._observer.task_stopping(self.host, task_id)
@@ -147,6 +158,11 @@ class _Controller(SimulatedController):
     def __init__(self, engine: Engine, task: pb.Task) -> None:
         super().__init__(engine, task)
         self._engine = engine
+
+    async def start(self) -> None:
+        if self._spec.id not in self._engine.running_task_ids():
+            self._engine.check_may_start(self._spec)
+        await super().start()
 
     async def shutdown(self) -> None:
         task = self._engine.task(self._spec.id)

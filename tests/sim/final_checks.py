@@ -180,7 +180,7 @@ def engines_run_what_is_stored(world: ClusterWorld) -> Iterator[str]:
             if task is None or task.node_id != host.name:
                 yield f"{host.name} still has something of {host.engine.known[task_id].name} ({task_id[:5]})"
     for task in view.tasks:
-        engine = world.hosts[task.node_id].engine if task.node_id else None
+        engine = world.hosts[task.node_id].engine if task.node_id in world.hosts else None
         is_up = engine is not None and task.id in engine.running_task_ids()
         is_lost = view.nodes.get(task.node_id) is None
         if task.status.state == pb.TASK_STATE_RUNNING and not is_up and not is_lost:
@@ -217,6 +217,8 @@ def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
         if view.nodes.get(host.name) is None:
             continue
         led_to = host.daemon.proxy.active if host.daemon is not None else frozenset()
+        # Those on overlay networks have service addresses too.
+        led_to -= {t.id for t in view.tasks if t.networks_attachments and taskstate.is_running(t)} - serving
         if led_to != serving:
             yield f"{host.name} leads to {len(led_to - serving)} too many, {len(serving - led_to)} too few"
 

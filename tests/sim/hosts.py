@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-import re
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,7 +20,6 @@ from typing import Any, Protocol, cast
 import grpc.aio
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError
 from swarmlet.control.control import Control
@@ -43,10 +41,11 @@ from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL, RELAY_PROTOCOL
 from tests.sim.authority import Authority
+from tests.sim.calls import AgentLink, Channel, ControlStub
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.engine import Engine, RecordingProxy
 from tests.sim.leaderships import tell_of_leaderships
-from tests.sim.network import Network, call
+from tests.sim.network import Network
 from tests.sim.processes import Process
 from tests.sim.raftlinks import RaftLinks
 from tests.sim.registry import Registry
@@ -139,7 +138,9 @@ class Daemon:
         self.agent = Agent(
             node_id=host.name,
             runtime=host.engine,
-            link=ManagerClient(
+            link=AgentLink(
+                host.name,
+                _channel(self.ground, self.process),
                 self.ground.manager_names,
                 channel=_no_channel,
                 rng=random.Random(host.rng.random()),
@@ -153,6 +154,7 @@ class Daemon:
             address=host.name,
             journal=host.journal,
         )
+        host.engine.changed = self.agent.describe_again
         try:
             await self.agent.run()
         except NotFound:
@@ -226,6 +228,7 @@ class SimManager(Manager):
             },
         )
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
+        self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
         self._calls = AgentRpc(self.dispatcher.sessions, rng=rng)
         self._control = Control(
             self.store,
@@ -233,7 +236,7 @@ class SimManager(Manager):
             rng=rng,
             consensus=self.raft,
             log_source=self._broker,
-            report_source=ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng),
+            report_source=self._reports,
             agents=self._calls,
             try_placement=try_placement,
             token_rng=rng,
@@ -265,35 +268,12 @@ class SimManager(Manager):
         daemon = self._ground.hosts[name].daemon
         return None if daemon is None or daemon.manager is None else daemon.manager.links
 
-    # ---- what others call
-
-    async def answer(self, method: str, request: Any) -> Any:
-        """A call of another manager's: answered from here or refused."""
-        return await getattr(self._control, method)(request)
-
     def _stub_of(self, leader: pb.RaftMember) -> Any:
-        return _Stub(self._ground, self._process, leader.address)
+        return ControlStub(_channel(self._ground, self._process), leader.address)
 
 
-class _Stub:
-    """Control on another manager: methods by their gRPC names, as `ForwardingControl` calls them."""
-
-    def __init__(self, ground: Ground, process: Process, address: str) -> None:
-        self._ground = ground
-        self._process = process
-        self._address = address
-
-    def __getattr__(self, rpc: str) -> Callable[..., Any]:
-        method = re.sub(r"(?<!^)([A-Z])", r"_\1", rpc).lower()
-
-        def handler() -> Callable[[Any], Any]:
-            return lambda message: manager_on(self._ground, self._address).answer(method, message)
-
-        async def ask(request: Any, timeout: float | None = None, **_: Any) -> Any:
-            network = self._ground.network
-            return await call(network, self._process, self._address, handler, request, timeout=timeout)
-
-        return ask
+def _channel(ground: Ground, process: Process) -> Channel:
+    return Channel(ground.network, process, partial(manager_on, ground))
 
 
 def manager_on(ground: Ground, name: str) -> SimManager:

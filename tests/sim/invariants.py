@@ -48,6 +48,8 @@ class InvariantChecker:
         self.history: list[str] = []
         """What happened, for people who look for the cause of a violation."""
         self.starts = 0
+        self.authors: set[str] = set()
+        """The names of those who made the revisions in the transaction that is being applied."""
         self._hosts = hosts
         self._calm_since = calm_since
         self._loop = asyncio.get_running_loop()
@@ -74,6 +76,16 @@ class InvariantChecker:
     def close(self) -> None:
         self._listening.close()
 
+    def begin_with(self, index: int, state: bytes) -> None:
+        """Takes the state of a restored backup as the truth; what that allows needs no new permission."""
+        self._listening.close()
+        self.truth.restore(index, state)
+        self._listening.enter_context(self.truth.watching(self._hear))
+        view = self.truth.view
+        self._let_run.update(task.id for task in view.tasks if task.desired_state != pb.TASK_STATE_READY)
+        self._starts_first.update(service.id for service in view.services)
+        self._rollouts.restored()
+
     def violation(self, text: str) -> None:
         self.violations.append(f"{self._loop.time() - 1000:.3f} {text}")
         self.note("VIOLATION " + text)
@@ -94,6 +106,7 @@ class InvariantChecker:
         if index > self.truth.applied_index:
             transaction = pb.Transaction.FromString(data)
             self._is_by_user = bool(transaction.operation_id)
+            self.authors = {each.author.name for each in transaction.revisions}
             self.truth.apply(index, data)
             if self.truth.operation_index(transaction.operation_id) == index:
                 self.operations[transaction.operation_id] = index

@@ -349,7 +349,9 @@ async def open_stream(
 
     def arrived(item: Any) -> None:
         begin()
-        if item is not None:
+        if isinstance(item, Ended):
+            incoming.end(item.error)
+        elif item is not None:
             incoming.put(item)
 
     connection = network.connect(End(client, received, lost), End(server, arrived, gone))

@@ -10,7 +10,7 @@ from swarmlet.store.store import Store
 from swarmlet.store.tables import slot_key
 from tests.sim.hosts import Host
 
-_Revision = tuple[str, int]
+_Revision = tuple[str, int, tuple[str, ...]]
 
 
 class RolloutChecker:
@@ -25,12 +25,22 @@ class RolloutChecker:
         self._held: dict[str, int] = {}
         """The services that wait for a user, with the most slots that may have the new revision."""
 
+    def restored(self) -> None:
+        """What has passed its steps before a backup does not pass them again."""
+        for service in self._truth.view.services:
+            specs = [
+                service.spec.task_template,
+                service.previous_spec.task_template,
+                service.gate.stable.spec,
+            ]
+            self._allowed[service.id].update(map(_revision, specs))
+
     def service_changed(self, old: pb.Service | None, new: pb.Service, *, is_by_user: bool) -> None:
         revision, state = _revision(new.spec.task_template), new.update_status.state
         is_new = old is None or _revision(old.spec.task_template) != revision
         if state == pb.UPDATE_STATE_ROLLBACK_STARTED or not new.spec.pre_start.steps:
             self._allowed[new.id].add(revision)
-        if is_new:
+        if old is None or _steps(old.spec) != _steps(new.spec):
             self._passed.pop(new.id, None)
         is_scaled = old is not None and old.spec.mode != new.spec.mode
         if is_new or (is_by_user and not is_scaled):
@@ -77,6 +87,11 @@ class RolloutChecker:
         return len({slot_key(task) for task in tasks if _revision(task.spec) == revision})
 
 
+def _steps(spec: pb.ServiceSpec) -> object:
+    return spec.task_template, spec.pre_start.steps
+
+
 def _revision(spec: pb.TaskSpec) -> _Revision:
-    """All that simulated users change in tasks."""
-    return spec.container_spec.image, spec.force_update
+    """All that simulated users change in tasks, but for secrets, whose rotation need not pass the gates."""
+    container = spec.container_spec
+    return container.image, spec.force_update, tuple(config.config_id for config in container.configs)

@@ -13,7 +13,11 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 ASKED = frozenset(
-    ("write", "read", "create", "update", "remove", "set_node", "remove_node", "put", "get", "drop")
+    (
+        *("write", "read", "create", "update", "remove", "set_node", "remove_node", "put", "get", "drop"),
+        *("deploy", "set_image", "push", "rotate", "promote", "rollback", "scale", "drain"),
+        *("move", "release", "claim", "run", "add_writer", "backup", "restore", "restore_volume"),
+    )
 )
 """Steps that are what users do; all others are faults and what operators do."""
 

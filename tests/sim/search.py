@@ -16,10 +16,12 @@ from typing import cast
 
 import structlog
 
-from tests.sim import mutants
+from tests.sim import mutants, operator_mutants
 from tests.sim.clock import run_virtually
 from tests.sim.clusterruns import ClusterRun
 from tests.sim.clusterschedule import cluster_schedule
+from tests.sim.operatorruns import OperatorRun
+from tests.sim.operatorschedule import operator_schedule
 from tests.sim.raftruns import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.schedule import Schedule
 
@@ -27,8 +29,9 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "raft": raft_schedule,
     "weak-power": weak_power_schedule,
     "cluster": cluster_schedule,
+    "operator": operator_schedule,
 }
-MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power")
+MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator")
 """The kinds of a search of all kinds, by turns."""
 TURNS_MIN = 2
 """What is played in any case, however soon the time is over on a busy machine."""
@@ -44,6 +47,8 @@ class Outcome:
     acknowledged: int = 0
     virtual_seconds: float = 0.0
     history: list[str] = field(default_factory=list)
+    story: list[str] = field(default_factory=list)
+    """The operator's part of the history."""
 
     @property
     def replay(self) -> str:
@@ -55,7 +60,7 @@ def play(schedule: Schedule) -> Outcome:
     is_collecting = gc.isenabled()
     gc.disable()
     try:
-        return _play_cluster(schedule) if schedule.kind == "cluster" else _play_raft(schedule)
+        return {"cluster": _play_cluster, "operator": _play_operator}.get(schedule.kind, _play_raft)(schedule)
     finally:
         if is_collecting:
             gc.enable()
@@ -76,6 +81,19 @@ def _play_cluster(schedule: Schedule) -> Outcome:
     )
 
 
+def _play_operator(schedule: Schedule) -> Outcome:
+    run = run_virtually(lambda: OperatorRun(schedule).go())
+    return Outcome(
+        schedule.kind,
+        schedule.seed,
+        run.violations,
+        run.acknowledged,
+        run.lasted_seconds,
+        run.history,
+        run.story,
+    )
+
+
 def schedule_of(kind: str, seed: int) -> Schedule:
     return SCHEDULES[kind](seed)
 
@@ -93,10 +111,11 @@ def play_seed(kind: str, seed: int, without: Sequence[str] = ()) -> Outcome:
 
 
 def broken(without: Sequence[str]) -> ExitStack:
-    """Takes corrections away, by their names in `mutants`, as long as the stack is open."""
+    """Takes corrections away, by their names in `mutants` or `operator_mutants`, while the stack is open."""
     with ExitStack() as stack:
         for name in without:
-            stack.enter_context(cast(AbstractContextManager[None], getattr(mutants, name)()))
+            mutant = getattr(operator_mutants, name, None) or getattr(mutants, name)
+            stack.enter_context(cast(AbstractContextManager[None], mutant()))
         return stack.pop_all()
 
 

@@ -1,0 +1,63 @@
+"""Mutants of deployments and volumes, each with one fault: they show that the operator's checks can fail.
+
+Each is a context manager, as in `mutants`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+from swarmlet.api import pb
+from swarmlet.cli.wait.convergence import Convergence
+from swarmlet.compose import convert
+from swarmlet.control.resources import runs, secrets_configs, services
+from swarmlet.manager import volume_mover
+from swarmlet.stack import preview
+from swarmlet.store import volumes
+from swarmlet.store.transaction import Transaction
+
+
+def data_that_updates_services_at_once() -> object:
+    """A stack's new config or secret starts a rollout of its own, with the old image."""
+    return mock.patch.object(secrets_configs, "_is_deferred", lambda *_: False)
+
+
+def dependencies_that_ignore_pre_start() -> object:
+    return mock.patch.object(convert, "_has_steps", lambda _: False)
+
+
+def dry_runs_that_ignore_gates() -> object:
+    return mock.patch.object(preview, "add_gates", lambda *_: None)
+
+
+def commands_that_do_not_wait() -> object:
+    return mock.patch.object(Convergence, "_is_over", lambda *_: True)
+
+
+def rollbacks_that_keep_the_new_config() -> object:
+    real = services.store_changed
+
+    def store_changed(transaction: Transaction, changed: pb.Service) -> None:
+        if changed.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
+            present = transaction.view.services.get(changed.id).spec.task_template.container_spec
+            configs = changed.spec.task_template.container_spec.configs
+            del configs[:]
+            configs.extend(present.configs)
+        real(transaction, changed)
+
+    return mock.patch.object(services, "store_changed", store_changed)
+
+
+def one_off_tasks_that_may_be_second_writers() -> object:
+    return mock.patch.object(runs, "rerun_refusal", lambda *_: "")
+
+
+@contextmanager
+def moves_that_leave_no_mark() -> Iterator[None]:
+    with (
+        mock.patch.object(volume_mover, "can_mark", lambda _: False),
+        mock.patch.object(volumes, "_pending_marks", lambda *_: []),
+    ):
+        yield

@@ -1,0 +1,58 @@
+"""An operator's work on a stack: one seed is one series of real commands, and of faults during them.
+
+`operatorschedule` makes the series, `stack_operator` and `data_operator` carry it out in a `terminal`, and
+`deployment_invariants` and `volumes` judge it.
+"""
+
+from __future__ import annotations
+
+import random
+import tempfile
+from pathlib import Path
+
+from tests.sim.clusterruns import exceptions_are_violations
+from tests.sim.clusterworld import ClusterWorld
+from tests.sim.data_operator import DataOperator
+from tests.sim.schedule import Schedule, Step
+from tests.sim.shop import ShopEngine
+
+
+class OperatorRun:
+    """One run and what came of it. It ends after the first step with a violation."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.schedule = schedule
+        self.violations: list[str] = []
+        self.history: list[str] = []
+        self.story: list[str] = []
+        """Commands with their output, faults, starts of tasks, and violations."""
+        self.acknowledged = 0
+        self.lasted_seconds = 0.0
+
+    async def go(self) -> OperatorRun:
+        world = ClusterWorld(self.schedule.seed, new_engine=ShopEngine, **self.schedule.world)
+        self.violations, self.history = world.invariants.violations, world.invariants.history
+        with exceptions_are_violations(world), tempfile.TemporaryDirectory(prefix="operator-") as directory:
+            operator = DataOperator(world, Path(directory), random.Random(f"commands {self.schedule.seed}"))
+            try:
+                await world.form()
+                await self._carry_out(operator)
+            finally:
+                lines = [*operator.story, *(line for line in self.history if " VIOLATION " in line)]
+                self.story = sorted(lines, key=lambda line: float(line.split()[0]))
+                self.acknowledged = len(world.invariants.operations)
+                self.lasted_seconds = world.time() - world.began
+                operator.close()
+        return self
+
+    async def _carry_out(self, operator: DataOperator) -> None:
+        faults: list[Step] = []
+        for step in self.schedule.steps:
+            if step.is_fault:
+                faults.append(step)
+                continue
+            await operator.carry_out(step, faults)
+            faults = []
+            if self.violations:
+                return
+        await operator.finish()
