@@ -139,7 +139,7 @@ def test_secrets_and_configs(noun: str, docker: Docker) -> None:
     assert docker(noun, "rm", "key") == "key\n"
 
 
-def test_a_stack_is_deployed_twice_and_removed(docker: Docker, tmp_path: Path) -> None:
+def test_a_stack_is_deployed_twice_changed_in_one_revision_and_removed(docker: Docker, tmp_path: Path) -> None:
     (tmp_path / "compose.yml").write_text(STACK)
     (tmp_path / "key").write_text("data")
     deploy = ("stack", "deploy", "--detach=true", "-c", "compose.yml", "app")
@@ -149,9 +149,14 @@ def test_a_stack_is_deployed_twice_and_removed(docker: Docker, tmp_path: Path) -
     before = _versions(docker)
     docker(*deploy, cwd=tmp_path)
     again = _versions(docker)
+    (tmp_path / "compose.yml").write_text(STACK.replace("3600", "3601"))
+    (tmp_path / "key").write_text("other data")
+    docker(*deploy, cwd=tmp_path)
+    history = [row["Changes"] for row in docker.commands.rows("service", "history", "app_web")]
     removed = docker("stack", "rm", "app")
 
     assert again == before
+    assert history == ["created", "args, secret app_key"]
     assert "Removing network app_front" in removed
     assert "app" not in docker("stack", "ls")
     assert "app" not in docker("network", "ls", "--filter", "scope=swarm")

@@ -94,6 +94,9 @@ def test_every_kind_of_rollback_brings_image_and_data_back(swarm) -> None:
 
     for version in (4, 5, 6):
         swarm.deploy_in_order(shop(version))
+    swarm.store.restore(swarm.store.applied_index, b"".join(swarm.store.snapshot()))
+    swarm.change_leader()
+    swarm.run(60)
     swarm.update("web", rollback="revision", revision=1)
     assert swarm.runs("web") == FIRST
 
