@@ -139,7 +139,7 @@ def test_secrets_and_configs(noun: str, docker: Docker) -> None:
     assert docker(noun, "rm", "key") == "key\n"
 
 
-def test_a_stack_is_deployed_twice_changed_in_one_revision_and_removed(docker: Docker, tmp_path: Path) -> None:
+def test_a_stack_is_deployed_again_in_one_revision_and_removed(docker: Docker, tmp_path: Path) -> None:
     (tmp_path / "compose.yml").write_text(STACK)
     (tmp_path / "key").write_text("data")
     deploy = ("stack", "deploy", "--detach=true", "-c", "compose.yml", "app")

@@ -38,11 +38,13 @@ def is_due(service: pb.Service) -> bool:
 def replicas_due(s: PlanContext) -> int:
     """How many slots a replicated service may fill now: those that an update adds wait for its steps."""
     service = s.service
-    replicas = service.spec.mode.replicated.replicas
-    if service.gate.stage != pb.ROLLOUT_STAGE_PRE_START or s.is_paused:
-        return replicas
     # Scaling during the update changes the previous spec too, so it does not wait.
-    return min(replicas, service.previous_spec.mode.replicated.replicas)
+    replicas, before = (spec.mode.replicated.replicas for spec in (service.spec, service.previous_spec))
+    if not s.is_held_back or s.is_paused:
+        return replicas
+    # Without tasks there is nothing for canaries to hold back: the revision is about to be released.
+    is_empty = not before and not service.gate.HasField("held_at")
+    return min(replicas, before) if is_empty or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START else replicas
 
 
 @edit

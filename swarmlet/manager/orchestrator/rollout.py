@@ -129,7 +129,9 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
     is_held = s.service.update_status.state == pb.UPDATE_STATE_HELD
     if _stop_on_failure(s, canaries, plan):
         return
-    if len(canaries) == len(judged) and not s.service.gate.HasField("held_at"):
+    # Slots that this same plan creates are not among the judged.
+    is_growing = 0 < len(judged) < s.service.spec.mode.replicated.replicas
+    if len(canaries) == len(judged) and not is_growing and not s.service.gate.HasField("held_at"):
         # Nothing is left to hold back. Scaling down does not end a hold, however.
         plan.edits.append(gate.promote(s))
     elif any(map(_is_under_way, canaries)):

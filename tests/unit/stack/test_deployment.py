@@ -211,3 +211,16 @@ def test_replicas_that_a_deployment_adds_wait_for_its_steps(swarm) -> None:
     swarm.deploy_in_order(shop(2, SHOP.replace("replicas: 3", "replicas: 4")))
 
     assert [given for name, given in swarm.new_tasks() if name == "web"] == ["app:2 site2 pw2"] * 4
+
+
+@pytest.mark.parametrize(
+    ("before", "started"), [(1, ["app:1", "app:1", "app:2"]), (0, ["app:2", "app:2", "app:2"])]
+)
+def test_a_deployment_that_also_scales_up_is_held_if_there_were_old_tasks(before, started) -> None:
+    with RecordingSwarm() as swarm:
+        swarm.deploy_in_order(shop(1, SHOP.replace("replicas: 3", f"replicas: {before}"), CANARY="1"))
+        swarm.new_tasks()
+
+        swarm.deploy_in_order(shop(2, CANARY="1"))
+
+        assert sorted(given.split()[0] for name, given in swarm.new_tasks() if name == "web") == started
