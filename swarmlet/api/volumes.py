@@ -12,6 +12,8 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.ids import id_from
 
 LOCAL_DRIVERS = ("", "local")
+LOST = " (lost)"
+"""After the hostname in a claim of a restored swarm, so that it never follows to a new host of that name."""
 SHARED = 1
 """The replica whose claim also counts for all tasks that do not need a volume of their own."""
 NAME_LENGTH_MAX = 255

@@ -19,14 +19,11 @@ from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.ids import new_id
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import VolumeKey, volume_keys
+from swarmlet.api.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
-
-LOST = " (lost)"
-"""After the hostname in a claim, so that it never follows to what a new host of that name happens to have."""
 
 
 def recovery_transaction(

@@ -21,9 +21,16 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.ids import new_id
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.api.volumes import NAME_LENGTH_MAX, SHARED, VolumeKey, is_moving, local_mounts, volume_keys
+from swarmlet.api.volumes import (
+    LOST,
+    NAME_LENGTH_MAX,
+    SHARED,
+    VolumeKey,
+    is_moving,
+    local_mounts,
+    volume_keys,
+)
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.recovery_plan import LOST
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.control.resources.dump_loader import DumpLoader
