@@ -119,7 +119,6 @@ def test_a_lost_node_holds_up_no_update_and_keeps_no_addresses(site):
         ids = (task["ID"] for task in site.commands.tasks("spread") if task["Node"])
         return [site.swarmlet("inspect", "-f", "{{.Spec.ContainerSpec.Env}}", each).strip() for each in ids]
 
-    site.swarmlet("service", "rm", "shop", "slow")
     site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "3s")
     # Six addresses: the gateway, the service and four tasks.
     site.swarmlet("network", "create", "--driver=overlay", "--subnet=10.35.0.0/29", "full")

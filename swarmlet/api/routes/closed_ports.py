@@ -8,9 +8,9 @@ from swarmlet.api import pb
 def describe_closed(closed: pb.ClosedPorts) -> str:
     """Such as "nothing accepts connections on port 8080 (the task listens on 80)"."""
     ports = f"port{'s' * (len(closed.ports) > 1)} {', '.join(map(str, closed.ports))}"
-    listening = ", ".join(closed.listening) or "no port"
     suffixes = tuple(f":{port}" for port in closed.ports)
-    advice = (
-        "; it must listen on 0.0.0.0" if any(each.endswith(suffixes) for each in closed.listening) else ""
-    )
+    # "[::]" matters only at a closed port, where it means IPv6 alone.
+    shown = [each if each.endswith(suffixes) else each.removeprefix("[::]:") for each in closed.listening]
+    advice = "; it must listen on 0.0.0.0" if any(each.endswith(suffixes) for each in shown) else ""
+    listening = ", ".join(shown) or "no port"
     return f"nothing accepts connections on {ports} (the task listens on {listening}{advice})"
