@@ -56,7 +56,7 @@ class RestoredWorld(ClusterWorld):
             recovery.found_from_backup(
                 Path(),
                 cast(Any, None),
-                header,
+                pb.RestoreRequest(header=header),
                 recovery.restored_store(header, state, now=manager.now(), rng=rng),
                 node_id=manager.name,
                 address=manager.name,

@@ -240,6 +240,8 @@ class StackOperator:
         output = _summary(result.stdout) if "json" in words and not result.status else result.stdout
         for line in [*output.splitlines(), *result.stderr.splitlines(), f"status {result.status}"]:
             self._tell(f"  | {line}")
+        if "--help'" in result.stderr or "Additional property" in result.stderr:
+            world.invariants.violation(f"the operator's command is not understood ({' '.join(words[:2])})")
         return result
 
     def _check_result(self, result: Result, releases: dict[str, Release]) -> None:
