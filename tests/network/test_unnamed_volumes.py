@@ -16,8 +16,10 @@ def lab():
     with running_hosts("--managers", "1", "--workers", "1", images=["base:1"]) as lab:
         for host in ("manager1", "worker1"):
             docker = ("exec", host, "--", "docker")
-            lab.lab(*docker, "run", "--name", "x", "base:1", "sh", "-c", "busybox mkdir /seed; >/seed/file")
-            lab.lab(*docker, "commit", "--change", "VOLUME /var/lib/db /seed", "x", "db:1")
+            lab.lab(
+                *docker, "run", "--name", "seed", "base:1", "sh", "-c", "busybox mkdir /seed; >/seed/file"
+            )
+            lab.lab(*docker, "commit", "--change", "VOLUME /var/lib/db /seed", "seed", "db:1")
         lab.swarmlet("swarm", "update", "--task-history-limit", "1")
         yield lab
 
