@@ -75,6 +75,13 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
             "shop_data worker1 nobody none superseded none 3.0 MiB",
         )
 
+        lab.create("loose", "--mount", "target=/data", "db:1", "sh", "-c", script)
+        lab.swarmlet("service", "scale", "loose=0")
+        await page.click("Volumes", within="nav")
+        await page.sees("/data of loose")
+        await page.click("Overview", within="nav")
+        await page.sees("loose has left data in a volume without a name")
+
 
 @pytest.mark.slow
 async def test_last_backup_is_shown_and_a_failed_one_is_a_problem_and_a_metric(browser, tmp_path):

@@ -254,6 +254,8 @@ def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     lab.until(lambda: not shop.copies()[source].startswith("moving"), "the move's end", timeout=300)
     lab.mend()
 
+    move = json.loads(lab.swarmlet("volume", "inspect", "shop_data"))[0]["Claim"]["Move"]
+    assert ("Error" in move) == (victim != "leader"), move
     shop.assert_serves_all_rows_on(target if victim == "leader" else source)
     volumes = ("exec", target, "--", "docker", "volume", "ls", "-q", "-f", "label=io.swarmlet.staging")
     lab.until(lambda: not lab.lab(*volumes).strip(), "no half copy")
