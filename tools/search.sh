@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Searches for faults with fresh random input, for a night: schedules of the simulation, faults on real
-# daemons, power cuts (as root) and hostile input. What it finds is printed with the command that repeats it.
+# Searches for faults with fresh random input, for a night: schedules of the simulation and its operator,
+# faults on real daemons, power cuts (as root) and hostile input. What it finds is printed with the command
+# that repeats it.
 #
 #   tools/search.sh [MINUTES]   in all (default: 480)
 #
