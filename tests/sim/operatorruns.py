@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import tempfile
+import traceback
 from pathlib import Path
 
 from tests.sim.clusterruns import exceptions_are_violations
@@ -37,6 +38,9 @@ class OperatorRun:
             try:
                 await world.form()
                 await self._carry_out(operator)
+            except Exception as error:
+                # Such as a command that ends with a traceback: the search must name the seed, and go on.
+                world.invariants.violation(f"{error!r}\n{traceback.format_exc()}")
             finally:
                 lines = [*operator.story, *(line for line in self.history if " VIOLATION " in line)]
                 self.story = sorted(lines, key=lambda line: float(line.split()[0]))
