@@ -17,6 +17,7 @@ from tests.sim.restoredworld import Backup, RestoredWorld, back_up
 from tests.sim.schedule import Step
 from tests.sim.shop import STACK, VOLUME, Release, ShopEngine
 from tests.sim.stack_operator import SETTLE_SECONDS, STEADY_TIMEOUT_SECONDS, WAIT_TIMEOUT, StackOperator
+from tests.sim.terminal import Result
 from tests.sim.volumes import COPY_SECONDS, Copy, VolumeChecker
 
 DB = f"{STACK}_db"
@@ -52,6 +53,7 @@ class DataOperator(StackOperator):
         if VOLUME in engine.volumes and engine.volumes[VOLUME].data != self._volumes.current:
             await self._run("volume", "rm", "--node", node, VOLUME)
         result = await self._run("volume", "move", *(["--detach"] if detach else WAIT_TIMEOUT), VOLUME, node)
+        self._check_has_worked(result, "move")
         if not (result.status or detach) and node not in self._holders():
             self.world.invariants.violation(f"after status 0, the move's target lacks the data ({node})")
 
@@ -110,6 +112,7 @@ class DataOperator(StackOperator):
             result = await self._run(
                 "volume", "restore", *WAIT_TIMEOUT, *["--node", node] * bool(node), VOLUME
             )
+        self._check_has_worked(result, "restore")
         if result.status == 0:
             self._volumes.restore_confirmed(data)
             if not (self._volumes.current.startswith(data) and self._holders()):
@@ -142,6 +145,14 @@ class DataOperator(StackOperator):
         await self._run("node", "rm", "--force", *(n.id for n in self._view.nodes if n.id not in world.hosts))
 
     # ---- parts of steps
+
+    def _check_has_worked(self, result: Result, command: str) -> None:
+        """The final repair would hide a command that fails, or leaves the database waiting, for no reason."""
+        is_sound = (
+            self._is_calm() and "db" in self._before.served and all(map(self._is_active, self.world.hosts))
+        )
+        if result.status and is_sound:
+            self.world.invariants.violation(f"volume {command} has failed although nothing was broken")
 
     def _repository_with(self, data: bytes) -> AbstractContextManager[object]:
         """Stands in for restic, with one snapshot of the volume."""

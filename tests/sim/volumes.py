@@ -113,7 +113,8 @@ class VolumeEngine(Engine):
         copy = self._unused(name)
         if filled.data:
             if copy.data:
-                self.volumes[install.kept_as] = Copy(copy.data, mark=install.mark)
+                mark = pb.VolumeMark(name=install.kept_as, id=install.mark.id)
+                self.volumes[install.kept_as] = Copy(copy.data, mark=mark)
             copy.data, copy.mark, filled.data = filled.data, None, b""
 
     def _unused(self, name: str) -> Copy:
