@@ -37,6 +37,7 @@ NETWORK_OPTIONS_LEVEL = 3
 IPV6_PORTS_LEVEL = 3
 VOLUME_SAFEGUARDS_LEVEL = 4
 BACKUPS_LEVEL = 4
+SECRET_VARIABLES_LEVEL = 4
 DEFERRED_DATA_LEVEL = 4
 PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""

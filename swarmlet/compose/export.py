@@ -171,6 +171,8 @@ class _Description:
             short = self._declare(kind, name, own or {"external": True})
             defaults = {**DEFAULT_FILE, "Name": short}
             details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults[k]})
+            if variables := reference.get("Env"):
+                details[schema.EXTENSION] = {"env": variables}
             found.append({"source": short, **details} if details else short)
         return found
 

@@ -260,6 +260,10 @@ FILE_REFERENCE = Record(
     required=("source",),
 )
 _FILE_OR_NAME = TextOr(FILE_REFERENCE, lambda text: {"source": text})
+_SECRET_OR_NAME = TextOr(
+    Record({**FILE_REFERENCE.fields, EXTENSION: Record({"env": TextOrItems(Text())})}, required=("source",)),
+    lambda text: {"source": text},
+)
 _ENV_FILES = TextOrItems(
     TextOr(
         Record({"path": Text(), "required": Switch()}, required=("path",), unused=("format",)),
@@ -358,7 +362,7 @@ SERVICE = _Service(
         "read_only": Flag(api="ReadOnly"),
         "restart": Text(),
         "scale": Count(),
-        "secrets": FileReferences(_FILE_OR_NAME, key="source", directory="/run/secrets"),
+        "secrets": FileReferences(_SECRET_OR_NAME, key="source", directory="/run/secrets"),
         "stdin_open": Flag(api="OpenStdin"),
         "stop_grace_period": Duration(api="StopGracePeriod"),
         "stop_signal": Text(api="StopSignal"),

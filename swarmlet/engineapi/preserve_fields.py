@@ -17,7 +17,7 @@ from swarmlet.api.defaults import with_defaults
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
-M = TypeVar("M", pb.Mount, pb.PortConfig)
+M = TypeVar("M", pb.Mount, pb.PortConfig, pb.SecretReference)
 
 NEVER: Final[Version] = (9999, 0)
 
@@ -57,6 +57,7 @@ _PRESERVED_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
 )
 # What tells entries apart.
 _MOUNT_KEY = attrgetter("type", "source", "target", "read_only")
+_SECRET_KEY = attrgetter("secret_name", "file.name")
 _PORT_KEY = attrgetter("protocol", "target_port", "published_port", "publish_mode")
 
 
@@ -73,6 +74,9 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
     for port, known_port in _known(requested.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
         for name in ("host_ip", "source"):
             _keep(port, known_port, [], name)
+    secrets, secrets_before = (spec.task_template.container_spec.secrets for spec in (requested, current))
+    for secret, known_secret in _known(secrets, secrets_before, _SECRET_KEY):
+        _keep(secret, known_secret, [], "env")
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.

@@ -5,9 +5,14 @@ Called by the runtimes while they prepare a task. Variables that the user sets t
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from pathlib import Path, PurePosixPath
+
 from swarmlet.api import pb
+from swarmlet.api.secret_variables import variable_value
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.runtime.base import TaskResources
+from swarmlet.runtime.base import TaskResources, rejected_if_invalid
+from swarmlet.runtime.task_files import secret_target
 
 
 def task_variables(
@@ -36,6 +41,19 @@ def task_variables(
         variables["SWARMLET_SECRETS_DIR"] = secrets_directory
         variables["SWARMLET_CONFIGS_DIR"] = configs_directory
     return variables
+
+
+def secret_variables(spec: pb.ContainerSpec, path_of: Callable[[PurePosixPath], Path]) -> dict[str, str]:
+    """The variables that secrets fill. `path_of` finds a secret's file on this host, by its target.
+
+    The files have their templates expanded, and outlive a restart of the daemon. Raises TaskRejected.
+    """
+    with rejected_if_invalid():
+        return {
+            name: variable_value(secret, path_of(secret_target(secret)).read_bytes())
+            for secret in spec.secrets
+            for name in secret.env
+        }
 
 
 def _generic_variables(task: pb.Task) -> dict[str, str]:

@@ -148,6 +148,11 @@ class TaskFiles:
         )
 
 
+def secret_target(secret: pb.SecretReference) -> PurePosixPath:
+    """The path of the secret's file in a container."""
+    return PurePosixPath("/run/secrets") / (secret.file.name or secret.secret_name)
+
+
 def is_own_directory(path: Path) -> bool:
     """Whether it is a real directory that only this user can change. Anyone may take a name in /dev/shm."""
     try:
@@ -243,8 +248,7 @@ def _wanted(
     spec: pb.ContainerSpec,
 ) -> Iterator[tuple[str, pb.SecretReference | pb.ConfigReference, PurePosixPath]]:
     for secret in spec.secrets:
-        target = PurePosixPath("/run/secrets") / (secret.file.name or secret.secret_name)
-        yield "secret", secret, _checked(target)
+        yield "secret", secret, _checked(secret_target(secret))
     for config in spec.configs:
         # A config with `runtime` is meant for the task's runtime, not for the task.
         if not config.HasField("runtime"):

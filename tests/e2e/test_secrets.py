@@ -51,6 +51,21 @@ def test_a_secret_follows_its_updates_and_is_nowhere_but_in_the_memory_of_its_us
     assert canary.files_with(old, calm.directory) + canary.files_with(new, calm.directory) == []
 
 
+def test_a_secret_as_a_variable_follows_its_updates_and_reaches_no_disk(calm: Commands) -> None:
+    old, new = canary.fresh(), canary.fresh()
+    calm.swarmlet("secret", "create", "key", "-", stdin=f"{old}\n")
+    script = 'echo $(printf %s "$KEY" | sha256sum); exec sleep 3600'
+    calm.create("reader", "--secret", "source=key,env=KEY", "none", "sh", "-c", script)
+    calm.until(lambda: _said(calm) == [f"{_digest(old)} -"], "the variable in the task")
+
+    calm.swarmlet("secret", "update", "key", "-", stdin=new)
+
+    calm.until(lambda: _said(calm)[-1] == f"{_digest(new)} -", "the new value")
+    assert canary.files_with(new, calm.directory) == []
+    calm.swarmlet("service", "rm", "reader")
+    calm.swarmlet("secret", "rm", "key")
+
+
 def test_a_node_that_leaves_keeps_no_secret(daemons: Daemons) -> None:
     secret = canary.fresh()
     node = daemons.ready("manager1")

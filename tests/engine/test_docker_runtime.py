@@ -317,6 +317,19 @@ async def test_secrets_are_files_in_memory_and_not_in_the_engine(
     assert await output_of(controller) == "hush\n440\nkey=value"
 
 
+async def test_a_secret_is_also_a_variable_on_request(daemon: Daemon) -> None:
+    task = make_task("sh", "-c", 'echo "[$PASSWORD]"')
+    task.spec.container_spec.secrets.add(secret_id="s1", secret_name="pw", env=["PASSWORD"])
+    resources = TaskResources(secrets={"s1": pb.Secret(spec=pb.SecretSpec(data=b"hush {{.Task.ID}}\n"))})
+    controller = daemon().controller(task, resources, no_progress)
+
+    await controller.prepare()
+    await controller.start()
+    await controller.wait()
+
+    assert await output_of(controller) == "[hush {{.Task.ID}}]"
+
+
 async def test_secrets_belong_to_the_containers_users_where_the_engine_remaps_them(
     private_engine: PrivateEngine,
 ) -> None:

@@ -737,20 +737,26 @@ class SecretReference(_message.Message):
     FILE_FIELD_NUMBER: _builtins.int
     SECRET_ID_FIELD_NUMBER: _builtins.int
     SECRET_NAME_FIELD_NUMBER: _builtins.int
+    ENV_FIELD_NUMBER: _builtins.int
     secret_id: _builtins.str
     secret_name: _builtins.str
     @_builtins.property
     def file(self) -> Global___FileTarget: ...
+    @_builtins.property
+    def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of environment variables that get the data too. From feature level 4 on."""
+
     def __init__(
         self,
         *,
         file: Global___FileTarget | None = ...,
         secret_id: _builtins.str = ...,
         secret_name: _builtins.str = ...,
+        env: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["file", b"file"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "secret_id", b"secret_id", "secret_name", b"secret_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["env", b"env", "file", b"file", "secret_id", b"secret_id", "secret_name", b"secret_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,7 +74,7 @@ def pretty_service(service: pb.Service) -> str:
         f" Image:\t\t{container.image}",
         *_container(container),
         *_files("Configs", [(c.file.name, c.config_name) for c in container.configs]),
-        *_files("Secrets", [(s.file.name, s.secret_name) for s in container.secrets]),
+        *_files("Secrets", [(", $".join((s.file.name, *s.env)), s.secret_name) for s in container.secrets]),
         *_log_driver(spec.task_template),
         *_resources(spec.task_template.resources),
     ]

@@ -17,6 +17,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, Inv
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.secret_variables import variable_value
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_named
@@ -199,6 +200,9 @@ def _change(
             each.id for each in table.find("name", found.spec.name) if _content(each) != _content(latest)
         }
         for service in _users(transaction.view, table.kind, earlier):
+            for reference in service.spec.task_template.container_spec.secrets:
+                if reference.env and reference.secret_id in earlier:
+                    variable_value(reference, latest.spec.data)
             if _is_deferred(transaction.view, service, request):
                 continue
             try:

@@ -13,6 +13,7 @@ from swarmlet.api.features import (
     DEFERRED_DATA_LEVEL,
     DEPLOYMENTS_LEVEL,
     IPV6_PORTS_LEVEL,
+    SECRET_VARIABLES_LEVEL,
     VOLUME_SAFEGUARDS_LEVEL,
     require_feature,
 )
@@ -27,6 +28,7 @@ from swarmlet.api.revision import (
     revision_digest,
     without_version_ids,
 )
+from swarmlet.api.secret_variables import has_secret_variables, variable_value
 from swarmlet.api.writers import rollback_refusal, single_writer_refusal
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
@@ -398,6 +400,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
             raise FailedPrecondition(refusal)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
+    if has_secret_variables(spec.task_template.container_spec):
+        require_feature("a secret as a variable", SECRET_VARIABLES_LEVEL, view.feature_level)
     backups.check_service(view, spec)
     if spec.HasField("canary"):
         require_feature("a canary", DEPLOYMENTS_LEVEL, view.feature_level)
@@ -406,7 +410,7 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument when a secret or config does not exist, or not under that name."""
+    """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used."""
     container = spec.task_template.container_spec
     references: dict[str, list[tuple[str, pb.Secret | pb.Config | None]]] = {
         "secret": [(s.secret_name, view.secrets.get(s.secret_id)) for s in container.secrets],
@@ -417,6 +421,9 @@ def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
         if missing:
             plural = "s" if len(missing) > 1 else ""
             raise InvalidArgument(f"{word}{plural} not found: {', '.join(missing)}")
+    for reference in container.secrets:
+        if reference.env and (secret := view.secrets.get(reference.secret_id)):
+            variable_value(reference, secret.spec.data)
 
 
 def service_status(view: Tables, service: pb.Service) -> pb.ServiceStatus:

@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
+from swarmlet.api.secret_variables import validate_secret_variables
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
 from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.routes import canonicalize_routes
@@ -153,6 +154,7 @@ def _validate_task(task: pb.TaskSpec) -> None:
     parse_constraints(list(task.placement.constraints))
     container = task.container_spec
     _validate_files("secret", [(s.secret_id, s.secret_name, s.file) for s in container.secrets])
+    validate_secret_variables(container)
     files = [c for c in container.configs if not c.HasField("runtime")]
     _validate_files("config", [(c.config_id, c.config_name, c.file) for c in files])
     if any(not c.config_id or not c.config_name for c in container.configs):

@@ -15,8 +15,9 @@ from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL, SECRET_VARIABLES_LEVEL
 from swarmlet.api.routes.router import is_router, why_no_routes
+from swarmlet.api.secret_variables import has_secret_variables
 from swarmlet.api.taskstate import BACKUP_SERVICE
 from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.scheduler.generic import wanted_by
@@ -171,12 +172,17 @@ def _platform(task: pb.Task) -> Check | None:
 
 
 def _version(task: pb.Task) -> Check | None:
-    """The node's agent waits for the client of `service run`; an older one would start without it."""
+    """The node's agent knows the features that the task needs; an older one would start it without them."""
+    levels = {}
+    if task.one_off == pb.ONE_OFF_RUN:
+        levels["service run"] = DEPLOYMENTS_LEVEL
+    if has_secret_variables(task.spec.container_spec):
+        levels["secrets as variables"] = SECRET_VARIABLES_LEVEL
 
     def check(account: NodeInfo) -> Collection[str]:
-        return () if account.node.description.feature_level >= DEPLOYMENTS_LEVEL else ["service run"]
+        return [name for name, level in levels.items() if account.node.description.feature_level < level]
 
-    return check if task.one_off == pb.ONE_OFF_RUN else None
+    return check if levels else None
 
 
 def _current_volumes(task: pb.Task) -> Check | None:

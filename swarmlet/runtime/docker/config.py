@@ -14,7 +14,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.port_targets import is_ipv6_only
 from swarmlet.api.tasktemplates import container_name, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
-from swarmlet.runtime.environment import task_variables
+from swarmlet.runtime.environment import secret_variables, task_variables
 from swarmlet.runtime.task_files import TaskFile
 
 OWNER_LABEL: Final = "io.swarmlet.owner"
@@ -42,9 +42,10 @@ def container_config(
         spec = expand_container_spec(task.spec.container_spec, resources.template_context(task))
     if not spec.image:
         raise TaskRejected("the task names no image")
+    secrets = secret_variables(spec, {file.target: file.path for file in files}.__getitem__)
     config: Json = {
         "Image": spec.image,
-        "Env": _environment(task_variables(task, resources), spec.env),
+        "Env": _environment(task_variables(task, resources) | secrets, spec.env),
         "Labels": {**spec.labels, **system_labels(task, owner)},
         "HostConfig": _host_config(task, spec) | _bound(spec, files, with_labels=with_labels),
         "ExposedPorts": {_port(port): {} for port in _ports(task)},

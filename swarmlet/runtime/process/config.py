@@ -23,7 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import expand, expand_container_spec
 from swarmlet.runtime.base import TaskFailed, TaskRejected, TaskResources, rejected_if_invalid
-from swarmlet.runtime.environment import task_variables
+from swarmlet.runtime.environment import secret_variables, task_variables
 from swarmlet.runtime.process.health import HealthCheck
 from swarmlet.runtime.process.supervisor import Credentials, Program
 
@@ -82,6 +82,7 @@ def plan_program(
             secrets_directory=str(files / "secrets") if files else "",
             configs_directory=str(files / "configs") if files else "",
         ),
+        **(secret_variables(spec, lambda target: files / "secrets" / target.name) if files else {}),
         **dict(entry.partition("=")[::2] for entry in spec.env if "=" in entry),
     }
     # Raises TaskRejected if it is malformed.

@@ -173,21 +173,22 @@ def parse_network(text: str) -> pb.NetworkAttachmentConfig:
 
 
 def parse_secret(text: str) -> pb.SecretReference:
-    """`NAME` or `source=NAME,target=FILE,uid=0,gid=0,mode=0444`."""
-    name, file = _file_reference(text, "secret")
-    return pb.SecretReference(secret_name=name, file=file)
+    """`NAME` or `source=NAME,target=FILE,uid=0,gid=0,mode=0444,env=VARIABLE`; `env` can be repeated."""
+    fields = parse_fields(text)
+    variables = [field for field in fields if field.lower().startswith("env=")]
+    name, file = _file_reference([field for field in fields if field not in variables], "secret")
+    return pb.SecretReference(secret_name=name, file=file, env=[parse_pair(each)[1] for each in variables])
 
 
 def parse_config(text: str) -> pb.ConfigReference:
     """`NAME` or `source=NAME,target=/FILE,uid=0,gid=0,mode=0444`."""
-    name, file = _file_reference(text, "config")
+    name, file = _file_reference(parse_fields(text), "config")
     return pb.ConfigReference(config_name=name, file=file)
 
 
-def _file_reference(text: str, what: str) -> tuple[str, pb.FileTarget]:
+def _file_reference(fields: list[str], what: str) -> tuple[str, pb.FileTarget]:
     name = ""
     file = pb.FileTarget(uid="0", gid="0", mode=0o444)
-    fields = parse_fields(text)
     if len(fields) == 1 and "=" not in fields[0]:
         file.name = fields[0]
         return fields[0], file

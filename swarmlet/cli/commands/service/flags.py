@@ -323,7 +323,12 @@ _LISTS: tuple[tuple[str, str, str, str], ...] = (
         "an HTTPS route to a port of the tasks (host[/path]:port)",
         "Remove a route, by its host[/path]",
     ),
-    ("--secret", "secret", "a secret exposed to the service", "Remove a secret"),
+    (
+        "--secret",
+        "secret",
+        "a secret exposed to the service; with source=NAME,env=VAR also as a variable",
+        "Remove a secret",
+    ),
     ("--sysctl", "list", "a sysctl option", "Remove a sysctl option"),
     ("--ulimit", "ulimit", "a ulimit option", "Remove a ulimit option"),
 )
