@@ -7,6 +7,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.routes import router
+from swarmlet.api.routes.proxies import proxy_arguments
 from swarmlet.control.resources.services import with_spec
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.store.routes import changes_routes, router_service
@@ -23,6 +24,8 @@ _ARGUMENTS = (
     # For a whole request: the default of a minute cuts large uploads off.
     "--entryPoints.https.transport.respondingTimeouts.readTimeout=10m",
     f"--entryPoints.{router.AGENT_ENTRY_POINT}.address=127.0.0.1:{router.AGENT_PORT}",
+    # Requests to login services pass this entry point, with the headers that describe the client's request.
+    f"--entryPoints.{router.AGENT_ENTRY_POINT}.forwardedHeaders.trustedIPs=127.0.0.1/32",
     f"--providers.file.directory={router.CONFIG_DIRECTORY}",
     # Tasks wait for every change before they stop; the default is 2 s.
     "--providers.providersThrottleDuration=50ms",
@@ -75,7 +78,7 @@ def _desired_spec(view: Tables) -> pb.ServiceSpec | None:
 def router_spec(config: pb.RouterConfig) -> pb.ServiceSpec:
     container = pb.ContainerSpec(
         image=config.image or router.DEFAULT_IMAGE,
-        args=_ARGUMENTS,
+        args=[*_ARGUMENTS, *proxy_arguments(config)],
         read_only=True,
         capability_drop=["ALL"],
         capability_add=["CAP_NET_BIND_SERVICE"],

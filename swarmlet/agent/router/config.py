@@ -1,6 +1,7 @@
 """Translates the endpoint table into Traefik's dynamic configuration.
 
 Names and paths go into rules as they are: control has accepted only characters that mean nothing there.
+The options of routes and trusted proxies are translated in `options`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from swarmlet.agent.router.default_certificate import default_certificate
+from swarmlet.agent.router.options import (
+    PRIORITY_STEP,
+    UNAVAILABLE,
+    Access,
+    OptionTranslator,
+    recorded_routes,
+    traefik_name,
+)
 from swarmlet.api import pb
+from swarmlet.api.routes.older_nodes import real_routes
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
 from swarmlet.api.routes.spec import route_name, target_in_endpoint
 from swarmlet.network.table import EndpointTable
@@ -22,6 +32,8 @@ THUMBPRINT_HEADER: Final = "Swarmlet-Thumbprint"
 """The router adds it to challenges: their responder needs no state, also right after a restart."""
 MARKER_STATUS: Final = 418
 """What Traefik's service that does nothing responds."""
+PRIORITY_MAX: Final = 1_000_000
+"""Above that of every route."""
 
 _MIDDLEWARES: Final = {
     "to-https": {"redirectScheme": {"scheme": "https", "permanent": True}},
@@ -46,33 +58,38 @@ class TraefikConfig:
 
 
 def traefik_config(
-    table: EndpointTable, certificates: Mapping[str, pb.KeyPair], thumbprint: str
+    table: EndpointTable,
+    certificates: Mapping[str, pb.KeyPair],
+    thumbprint: str,
+    access: Access = Access(),
 ) -> TraefikConfig:
     ingress_id = table.ingress_id
     routers: Json = {}
     services: Json = {}
-    middlewares: Json = dict(_MIDDLEWARES)
+    middlewares: Json = _MIDDLEWARES | recorded_routes(table)
+    transports: Json = {"tasks": _TRANSPORT}
+    options = OptionTranslator(table, access, routers, middlewares)
     hosts = set()
     for service in table.services:
         tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, ingress_id)) if service.routes else []
-        for route in service.routes:
-            # Traefik reads "@" as the beginning of a provider's name.
-            name = route_name(route).replace("@", "%40")
-            routers[name] = _router(route, name)
-            services[name] = _balancer(
-                f"{address}:{port}" for task, address in tasks if (port := target_in_endpoint(route, task))
-            )
+        for route in real_routes(service):
+            name = traefik_name(route)
+            options.add_route(route, _host_rule(route), _router(route, name))
+            services[name] = _route_balancer(route, tasks, transports)
             hosts.add(route.host)
     # One rule for all names: Traefik builds every rule again at every change.
     is_routed = "HostRegexp(`^({})$`)".format("|".join(sorted(hosts)).replace(".", "[.]"))
     if hosts:
         routers["http:redirect"] = _on_http(is_routed, 1, "to-https", "noop@internal")
+        services[UNAVAILABLE] = _balancer([])
     if hosts and thumbprint:
         rule = f"{is_routed} && PathPrefix(`{CHALLENGE_PATH}`)"
-        routers["http:challenge"] = _on_http(rule, 2, "thumbprint", "acme:challenge")
+        challenge = routers["http:challenge"] = _on_http(rule, PRIORITY_MAX, "thumbprint", "acme:challenge")
+        # A proxy in front may redirect the authority to HTTPS.
+        routers["https:challenge"] = challenge | {"entryPoints": ["https"], "tls": {}}
         middlewares["thumbprint"] = {"headers": {"customRequestHeaders": {THUMBPRINT_HEADER: thumbprint}}}
-        services["acme:challenge"] = _balancer([f"127.0.0.1:{CHALLENGE_PORT}"])
-    http = {"routers": routers, "middlewares": middlewares, "serversTransports": {"tasks": _TRANSPORT}}
+        services["acme:challenge"] = _balancer([f"http://127.0.0.1:{CHALLENGE_PORT}"])
+    http = {"routers": routers, "middlewares": middlewares, "serversTransports": transports}
     # Traefik refuses the whole file for an empty section.
     config: Json = {"http": http | ({"services": services} if services else {})}
     marker = "/" + hashlib.sha256(_dump([config, sorted(certificates)])).hexdigest()
@@ -114,15 +131,20 @@ def _tasks(
                 yield endpoint, network.addresses[0].partition("/")[0]
 
 
+def _host_rule(route: pb.Route) -> str:
+    return f"Host(`{route.host}`)"
+
+
 def _router(route: pb.Route, service: str) -> Json:
-    rule = f"Host(`{route.host}`)"
+    """The router of a route without its options."""
+    rule = _host_rule(route)
     if route.path:
         # A prefix alone would take /apiary for /api.
         rule += f" && (Path(`{route.path}`) || PathPrefix(`{route.path}/`))"
     return {
         "entryPoints": ["https"],
         "rule": rule,
-        "priority": 1 + len(route.path),
+        "priority": PRIORITY_STEP * (1 + len(route.path)),
         "middlewares": ["retry"],
         "service": service,
         "tls": {},
@@ -139,9 +161,33 @@ def _on_http(rule: str, priority: int, middleware: str, service: str) -> Json:
     }
 
 
-def _balancer(addresses: Iterable[str]) -> Json:
+def _route_balancer(route: pb.Route, tasks: Iterable[tuple[pb.TaskEndpoint, str]], transports: Json) -> Json:
+    """Returns the balancer of a route, and adds the transport that it needs."""
+    urls = [
+        f"{_scheme(route, task, port)}://{address}:{port}"
+        for task, address in tasks
+        if (port := target_in_endpoint(route, task))
+    ]
+    service = _balancer(urls)
+    if any(url.startswith("https:") for url in urls):
+        name = service["loadBalancer"]["serversTransport"] = f"tls:{route.host}"
+        # Tasks have no certificate for their addresses, which the swarm assigns.
+        transports[name] = _TRANSPORT | {"insecureSkipVerify": True, "serverName": route.host.lstrip("*.")}
+    if route.options.sticky:
+        service["loadBalancer"]["sticky"] = {"cookie": {"secure": True, "httpOnly": True, "sameSite": "lax"}}
+    return service
+
+
+def _scheme(route: pb.Route, task: pb.TaskEndpoint, port: int) -> str:
+    """A task that still serves at the route's earlier port also speaks the earlier protocol."""
+    if port != route.target_port:
+        route = next(old for old in task.own_routes.routes if route_name(old) == route_name(route))
+    return route.options.protocol or "http"
+
+
+def _balancer(urls: Iterable[str]) -> Json:
     """Of tasks, not of the virtual IP: behind that, kept connections would all stay with one task."""
-    servers = [{"url": f"http://{address}"} for address in addresses]
+    servers = [{"url": url} for url in urls]
     return {"loadBalancer": {"serversTransport": "tasks"} | ({"servers": servers} if servers else {})}
 
 
@@ -151,4 +197,5 @@ def _files(pair: pb.KeyPair) -> Json:
 
 
 def _dump(value: object) -> bytes:
-    return json.dumps(value, sort_keys=True).encode()
+    # Traefik runs the file as a Go template. In JSON, two opening braces can only be part of a string.
+    return json.dumps(value, sort_keys=True).replace("{{", r"\u007b\u007b").encode()

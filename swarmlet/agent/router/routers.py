@@ -7,7 +7,7 @@ memory, and in the routers' files, which are in a tmpfs and end with their tasks
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.agent.router.config import TraefikConfig, credentials_in, traefik_config
+from swarmlet.agent.router.options import Access, passwords_in
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
+from swarmlet.api.routes.proxies import trusted_proxies_of
 from swarmlet.api.routes.router import is_router
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskController, TaskFailed
@@ -57,10 +59,11 @@ class Routers:
         self._table = EndpointTable()
         self._certificates: dict[str, pb.KeyPair] = {}
         self._thumbprint = ""
+        self._passwords: Mapping[str, str] = {}
         self._version = 0
         """Counts the tables. While it is 0, an adopted router keeps the configuration that it has."""
         self._has_credentials = False
-        """Whether the certificates and the thumbprint are known: from assignments, or a router's file."""
+        """Whether certificates, thumbprint and passwords are known: from assignments, or a router's file."""
         self._routers: set[_Router] = set()
         self._expected: set[str] = set()
         """The tasks of routers that serve, but that this daemon has not reached yet."""
@@ -81,7 +84,7 @@ class Routers:
     def take(self, assignments: pb.Assignments, table: EndpointTable) -> None:
         """`table` is the result of the assignments."""
         if assignments.complete:
-            self._certificates, self._thumbprint = {}, ""
+            self._certificates, self._thumbprint, self._passwords = {}, "", {}
         if assignments.HasField("router"):
             sent = assignments.router
             removed = set(sent.removed_fingerprints)
@@ -89,6 +92,8 @@ class Routers:
             self._certificates = {key: pair for key, pair in self._certificates.items() if key not in removed}
             self._certificates.update((pair.fingerprint, pair) for pair in sent.certificates)
             self._thumbprint = sent.thumbprint
+            if sent.HasField("passwords"):
+                self._passwords = dict(sent.passwords.files)
         self._has_credentials = True
         self.reroute(table)
 
@@ -129,7 +134,7 @@ class Routers:
         router = _Router(task)
         is_adopted = task.status.state == pb.TASK_STATE_RUNNING
         if self._has_credentials and not is_adopted:
-            await self._write(router, await self._config())
+            await self._write(router, await self._config(router))
         await controller.start()
         async with AsyncExitStack() as stack:
             try:
@@ -167,7 +172,7 @@ class Routers:
             await self._until(lambda: self._version > router.applied)
             if not self._has_credentials:
                 await self._recover_credentials(router)
-            version, config = self._version, await self._config()
+            version, config = self._version, await self._config(router)
             if config.marker != confirmed:
                 confirmed = ""
                 if not await self._hand_over(router, instance, config):
@@ -180,13 +185,13 @@ class Routers:
     async def _recover_credentials(self, router: _Router) -> None:
         """Reads them from the router's file, for a daemon that has had no leader yet; or waits for one."""
         try:
-            found = await asyncio.to_thread(lambda: credentials_in(_config_path(router.task).read_bytes()))
+            found = await asyncio.to_thread(_read_credentials, router.task, self._table)
         except (OSError, ValueError, LookupError) as error:
             log.warning("the router keeps its routes until there is a leader", reason=type(error).__name__)
             await self._until(lambda: self._has_credentials)
             return
         if not self._has_credentials:
-            (self._certificates, self._thumbprint), self._has_credentials = found, True
+            (self._certificates, self._thumbprint, self._passwords), self._has_credentials = found, True
 
     async def _hand_over(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
         """Whether the router has applied the configuration in time."""
@@ -202,8 +207,11 @@ class Routers:
             pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
         return True
 
-    async def _config(self) -> TraefikConfig:
-        return await asyncio.to_thread(traefik_config, self._table, self._certificates, self._thumbprint)
+    async def _config(self, router: _Router) -> TraefikConfig:
+        access = Access(self._passwords, trusted_proxies_of(router.task))
+        return await asyncio.to_thread(
+            traefik_config, self._table, self._certificates, self._thumbprint, access
+        )
 
     async def _write(self, router: _Router, config: TraefikConfig) -> None:
         if router.written == config.marker:
@@ -235,6 +243,14 @@ class Routers:
     async def _until(self, holds: Callable[[], bool]) -> None:
         while not holds():
             await self._changed.wait()
+
+
+def _read_credentials(
+    task: pb.Task, table: EndpointTable
+) -> tuple[dict[str, pb.KeyPair], str, dict[str, str]]:
+    """Returns the certificates, thumbprint and passwords in a router's file, to be used with `table`."""
+    text = _config_path(task).read_bytes()
+    return *credentials_in(text), passwords_in(text, table)
 
 
 def _replace_config(task: pb.Task, text: bytes) -> None:

@@ -76,7 +76,8 @@ def in_order(routes: Iterable[pb.Route]) -> list[pb.Route]:
 
 
 def target_ports(routes: Iterable[pb.Route]) -> set[int]:
-    return {route.target_port for route in routes}
+    """Redirects have none."""
+    return {route.target_port for route in routes if route.target_port}
 
 
 def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
@@ -86,7 +87,8 @@ def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
     """
     if route.target_port in target_ports(own):
         return route.target_port
-    return next((old.target_port for old in own if route_name(old) == route_name(route)), None)
+    earlier = next((old.target_port for old in own if route_name(old) == route_name(route)), 0)
+    return earlier if earlier and route.target_port else None
 
 
 def target_in_endpoint(route: pb.Route, endpoint: pb.TaskEndpoint) -> int | None:

@@ -600,7 +600,9 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
-        """Every node is told of a service that has some. Routers reach its tasks on the ingress network."""
+        """Every node is told of a service that has some. Routers reach its tasks on the ingress network.
+        Routes with options are followed by a placeholder: see `api/routes/older_nodes.py`.
+        """
 
     @_builtins.property
     def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
@@ -717,6 +719,48 @@ class KeyPair(_message.Message):
 Global___KeyPair: _TypeAlias = KeyPair  # noqa: Y015
 
 @_typing.final
+class RoutePasswords(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    FILES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the name of the secret: its users, one "name:hash" a line."""
+
+    def __init__(
+        self,
+        *,
+        files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RoutePasswords: _TypeAlias = RoutePasswords  # noqa: Y015
+
+@_typing.final
 class RouterAssignments(_message.Message):
     """Only for nodes that have a task of the router."""
 
@@ -725,22 +769,28 @@ class RouterAssignments(_message.Message):
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     REMOVED_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     THUMBPRINT_FIELD_NUMBER: _builtins.int
+    PASSWORDS_FIELD_NUMBER: _builtins.int
     thumbprint: _builtins.str
     """Of the ACME account, as it is now; empty while there is none."""
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyPair]: ...
     @_builtins.property
     def removed_fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def passwords(self) -> Global___RoutePasswords:
+        """All that routes use. Not there: as before."""
+
     def __init__(
         self,
         *,
         certificates: _abc.Iterable[Global___KeyPair] | None = ...,
         removed_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         thumbprint: _builtins.str = ...,
+        passwords: Global___RoutePasswords | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["passwords", b"passwords"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "removed_fingerprints", b"removed_fingerprints", "thumbprint", b"thumbprint"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "passwords", b"passwords", "removed_fingerprints", b"removed_fingerprints", "thumbprint", b"thumbprint"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1790,6 +1790,116 @@ class PortConfig(_message.Message):
 Global___PortConfig: _TypeAlias = PortConfig  # noqa: Y015
 
 @_typing.final
+class ForwardAuth(_message.Message):
+    """A service that is asked about every request of a route. A status of 2xx lets the request pass."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """Its name."""
+    port: _builtins.int
+    """One that a route of that service leads to."""
+    path: _builtins.str
+    """It may have a query."""
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Copied from its response to the request."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        port: _builtins.int = ...,
+        path: _builtins.str = ...,
+        headers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers", "path", b"path", "port", b"port", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForwardAuth: _TypeAlias = ForwardAuth  # noqa: Y015
+
+@_typing.final
+class RouteOptions(_message.Message):
+    """From feature level 4 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HeadersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REDIRECT_TO_FIELD_NUMBER: _builtins.int
+    BASIC_AUTH_FIELD_NUMBER: _builtins.int
+    FORWARD_AUTH_FIELD_NUMBER: _builtins.int
+    ALLOW_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    STRIP_PATH_FIELD_NUMBER: _builtins.int
+    STICKY_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    redirect_to: _builtins.str
+    """A URL that replaces the route's name and path. Such a route has no target port."""
+    basic_auth: _builtins.str
+    """The name of a secret with htpasswd lines. Routers always use its newest data."""
+    strip_path: _builtins.bool
+    """Tasks get the request's path without that of the route."""
+    sticky: _builtins.bool
+    """A cookie keeps a client with one task."""
+    protocol: _builtins.str
+    """What the tasks speak: "https" or "h2c"; empty: HTTP/1.1."""
+    @_builtins.property
+    def forward_auth(self) -> Global___ForwardAuth: ...
+    @_builtins.property
+    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Address ranges of clients; empty: all."""
+
+    @_builtins.property
+    def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Set in responses; an empty value removes the header."""
+
+    def __init__(
+        self,
+        *,
+        redirect_to: _builtins.str = ...,
+        basic_auth: _builtins.str = ...,
+        forward_auth: Global___ForwardAuth | None = ...,
+        allow: _abc.Iterable[_builtins.str] | None = ...,
+        headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        strip_path: _builtins.bool = ...,
+        sticky: _builtins.bool = ...,
+        protocol: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["forward_auth", b"forward_auth"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "basic_auth", b"basic_auth", "forward_auth", b"forward_auth", "headers", b"headers", "protocol", b"protocol", "redirect_to", b"redirect_to", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouteOptions: _TypeAlias = RouteOptions  # noqa: Y015
+
+@_typing.final
 class Route(_message.Message):
     """Leads HTTPS requests for a name to the tasks of a service. From feature level 3 on."""
 
@@ -1798,22 +1908,28 @@ class Route(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     TARGET_PORT_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """Stored in lower case and ASCII."""
     path: _builtins.str
     """This path and all below it, without a slash at the end; empty: all paths."""
     target_port: _builtins.int
-    """Where the tasks serve plain HTTP."""
+    """Where the tasks serve; 0 for a redirect."""
+    @_builtins.property
+    def options(self) -> Global___RouteOptions:
+        """Absent if there are none."""
+
     def __init__(
         self,
         *,
         host: _builtins.str = ...,
         path: _builtins.str = ...,
         target_port: _builtins.int = ...,
+        options: Global___RouteOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "path", b"path", "target_port", b"target_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "options", b"options", "path", b"path", "target_port", b"target_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2620,21 +2736,31 @@ class RouterConfig(_message.Message):
 
     IMAGE_FIELD_NUMBER: _builtins.int
     CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Traefik 3; empty: the default of this version."""
+    proxy_protocol: _builtins.bool
+    """Those proxies may also name the client with the PROXY protocol."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Which nodes run it; empty: all that can."""
+
+    @_builtins.property
+    def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Address ranges of proxies whose X-Forwarded headers count. From feature level 4 on."""
 
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         constraints: _abc.Iterable[_builtins.str] | None = ...,
+        trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
+        proxy_protocol: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "image", b"image"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "image", b"image", "proxy_protocol", b"proxy_protocol", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

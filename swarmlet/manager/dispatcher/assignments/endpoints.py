@@ -8,6 +8,7 @@ from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
+from swarmlet.api.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.api.routes.router import is_router
 from swarmlet.api.routes.spec import target_ports
 from swarmlet.api.tasktemplates import context_for, expand
@@ -33,7 +34,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         entry.ports.extend(ingress_ports(service))
         hide_ipv6_addresses(entry)
         entry.networks.extend(_service_networks(view, service))
-        entry.routes.extend(service.spec.endpoint_spec.routes)
+        entry.routes.extend(with_placeholders(service.spec.endpoint_spec.routes))
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
     for task in sorted(view.tasks_of(service_id), key=lambda t: t.id):
@@ -93,7 +94,7 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
 def _own_routes(task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:
     """None if the task serves all of its service's routes at their target ports."""
     own = task.endpoint.spec.routes
-    return None if target_ports(routes) <= target_ports(own) else pb.TaskRoutes(routes=own)
+    return None if target_ports(routes) <= target_ports(own) else task_routes(own, routes)
 
 
 def takes_connections(task: pb.Task) -> bool:

@@ -1,0 +1,43 @@
+"""Keeps nodes of feature level 3 from serving routes whose options they would ignore.
+
+All nodes get the same endpoint table. In it, such a route is followed by a placeholder with the same name
+and no port. Those nodes configure the last route of a name, so they respond 503, also where a shorter path
+would match. They still open the route's port in their own tasks, for the routers of other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from swarmlet.api import pb
+
+
+def with_placeholders(routes: Sequence[pb.Route]) -> Iterator[pb.Route]:
+    """Yields a service's routes as the endpoint table has them."""
+    # Such nodes would pass other spellings of a guarded path, like /ADMIN, on through a shorter route.
+    guarded = {(route.host, route.target_port) for route in routes if is_guarded(route)}
+    for route in routes:
+        yield route
+        if route.HasField("options") or (route.host, route.target_port) in guarded:
+            yield pb.Route(host=route.host, path=route.path)
+
+
+def task_routes(own: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskRoutes:
+    """Returns a task's `own` routes as the table has them, in an entry with `routes`."""
+    # Unless the task has the placeholders' port, such nodes look for its port by the route's name.
+    return pb.TaskRoutes(routes=[*own, pb.Route()] if any(map(_is_placeholder, routes)) else own)
+
+
+def real_routes(service: pb.ServiceEndpoints) -> list[pb.Route]:
+    """Returns the routes of an entry without their placeholders."""
+    return [route for route in service.routes if not _is_placeholder(route)]
+
+
+def is_guarded(route: pb.Route) -> bool:
+    """Whether the route refuses some clients."""
+    options = route.options
+    return bool(options.basic_auth or options.allow or options.HasField("forward_auth"))
+
+
+def _is_placeholder(route: pb.Route) -> bool:
+    return not route.target_port and not route.HasField("options")
