@@ -28,9 +28,6 @@ def newer_options(spec: pb.ContainerSpec) -> Iterator[NewerOption]:
             yield NewerOption(f"{at} volume-subpath", (1, 45), 26, True)
         if mount.bind_options.read_only_force_recursive:
             yield NewerOption(f"{at} bind-recursive=readonly", (1, 44), 25, True)
-        if mount.bind_options.create_mountpoint:
-            # Where there is something to mount, the task is the same without it; else the engine says so.
-            yield NewerOption(f"{at} bind-create-src", (1, 42), 23, False)
     if spec.healthcheck.start_interval_ns:
         yield NewerOption("the health check asks for a start interval", (1, 44), 25, False)
 

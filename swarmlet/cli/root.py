@@ -17,6 +17,9 @@ _COMMAND_GROUPS = {
     "certificate": Lazy(
         "swarmlet.cli.commands.certificate", "certificate", "Manage the certificates of routes"
     ),
+    "compose": Lazy(
+        "swarmlet.cli.commands.compose.group", "compose", "Deploy the Compose project of a folder"
+    ),
     "config": Lazy("swarmlet.cli.commands.secret_config", "config", "Manage Swarm configs"),
     "context": Lazy("swarmlet.cli.commands.context", "context", "Manage contexts"),
     "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),

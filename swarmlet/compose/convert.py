@@ -8,7 +8,7 @@ the ids.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, TypeVar
@@ -43,6 +43,12 @@ class Stack:
     """For each service, those that must be healthy or complete before it is created or changed."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
+    builds: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """By the name in the file, the `build` sections of services, as `docker compose config` shows them."""
+    resolutions: Mapping[str, str] = field(default_factory=dict)
+    """By the name in the cluster, the services that have their own value of --resolve-image."""
+    inactive: Set[str] = frozenset()
+    """The names of services that the files have, but that are neither deployed nor pruned now."""
 
 
 def convert(project: Project, stack: str) -> Stack:
@@ -50,7 +56,7 @@ def convert(project: Project, stack: str) -> Stack:
 
     These are invalid values, contradictions, undefined references and missing files.
     """
-    project = replace(project, stack=stack)
+    project = _with_built_images(replace(project, stack=stack))
     services = project.section("services")
     for name in services:
         _check_image(project, name)
@@ -74,9 +80,19 @@ def convert(project: Project, stack: str) -> Stack:
         },
         needs=needs,
         completing=completing,
+        builds={name: service["build"] for name, service in services.items() if "build" in service},
     )
     project.findings.check()
     return found
+
+
+def _with_built_images(project: Project) -> Project:
+    """Gives services that only have `build` the name of their image, as Compose does."""
+    services = {
+        name: {"image": f"{project.stack}-{name}".lower(), **service} if "build" in service else service
+        for name, service in project.section("services").items()
+    }
+    return replace(project, content={**project.content, "services": services})
 
 
 def _check_image(project: Project, name: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 
 from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
@@ -72,13 +72,31 @@ def variables_in(
             findings.warn(name, number, NO_VALUE)
 
 
-def add_dotenv(text: str, name: str, variables: Variables, findings: Diagnostics) -> None:
-    """Adds the variables of a `.env` file, read as by Compose. Those that are there already stay.
+def raw_variables(text: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables of an `env_file` with `format: raw`, whose values are taken literally."""
+    entries = (line.lstrip().partition("=") for line in text.split("\n"))
+    return {
+        key: value if equals else environment[key]
+        for key, equals, value in entries
+        if not key.startswith("#") and key and (equals or key in environment)
+    }
 
-    Raises ComposeError for an invalid line, and TooLarge.
+
+def add_dotenv(
+    text: str, name: str, variables: Variables, findings: Diagnostics, given: Container[str] | None = None
+) -> dict[str, str]:
+    """Adds the variables of a `.env` file, read as by Compose, and returns the file's own values.
+
+    The variables named in `given` stay; by default, all that are there already. Raises ComposeError for an
+    invalid line, and TooLarge.
     """
-    given = set(variables)
+    given = set(variables) if given is None else given
+    found = {}
     for line, entry in _dotenv_entries(text, name):
+        if not entry["equals"]:
+            if entry["name"] in variables:
+                found[entry["name"]] = variables[entry["name"]]
+            continue
         if entry["plain"] and ((entry["gap"] and entry["plain"].startswith("#")) or "\t#" in entry["plain"]):
             findings.warn(name, line, NO_COMMENT)
         try:
@@ -94,12 +112,14 @@ def add_dotenv(text: str, name: str, variables: Variables, findings: Diagnostics
             raise ComposeError(
                 f"{name}:{line}: invalid interpolation format for {entry['name']}: {advice}"
             ) from None
+        found[entry["name"]] = value
         if entry["name"] not in given:
             variables[entry["name"]] = value
+    return found
 
 
 def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]:
-    """Those with a value, each with its line."""
+    """The entries, each with its line."""
     line, counted, position = 1, 0, 0
     while (nothing := _NOTHING.match(text, position)) and (start := nothing.end()) < len(text):
         line, counted = line + text.count("\n", counted, start), start
@@ -109,8 +129,7 @@ def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]
                 f"{name}:{line}: not a variable: want KEY=VALUE, with quotes only around all of it"
             )
         position = entry.end()
-        if entry["equals"]:
-            yield line, entry
+        yield line, entry
 
 
 def _dotenv_value(entry: re.Match[str], variables: Variables) -> str:

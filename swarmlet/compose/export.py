@@ -170,7 +170,7 @@ class _Description:
             own = self._own_config(name) if kind == "configs" else None
             short = self._declare(kind, name, own or {"external": True})
             defaults = {**DEFAULT_FILE, "Name": short}
-            details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults[k]})
+            details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults.get(k)})
             if variables := reference.get("Env"):
                 details[schema.EXTENSION] = {"env": variables}
             found.append({"source": short, **details} if details else short)

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.compose.build_section import with_absolute_paths, with_build, with_resolved_builds
 from swarmlet.compose.diagnostics import Diagnostics, ignored_options
 from swarmlet.compose.envfile import add_dotenv, variables_in
-from swarmlet.compose.field_types import Location
+from swarmlet.compose.field_types import Location, Record
 from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
-from swarmlet.compose.schema import DEPRECATED, EXTENSION, FILE, SERVICE
+from swarmlet.compose.schema import DEPRECATED, EXTENSION, FILE
 from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse
 from swarmlet.util.textfile import decode
 
@@ -96,24 +97,24 @@ def read(
     read_file: ReadFile,
     *,
     interpolated: bool = True,
+    with_builds: bool = False,
 ) -> Project:
     """The project that the files describe together; later ones override earlier ones.
 
     `directory` is the base of relative paths, and has the `.env` file. Invalid values are left out and
     recorded in the project's findings: `convert` reports them with its own. Callers that do not call
     `convert` must call `findings.check`. Raises ComposeError for a file that cannot be read at all,
-    and TooLarge.
+    and TooLarge. Without `with_builds`, `build` is ignored.
     """
     findings = Diagnostics()
     variables = Variables(environment, Budget())
-    reader = _Reader(environment, variables, read_file, findings, interpolated)
+    schema = with_build(FILE) if with_builds else FILE
+    reader = Reader(environment, variables, read_file, findings, interpolated, schema)
     reader.add_dotenv(directory)
     files = [reader.file(source, directory) for source in sources]
     content = reader.together(files)
     content = {**content, "services": _enabled(content.get("services", {}), variables)}
-    misfits = frozenset(problem.path for problem in findings.problems if problem.path)
-    documents = [*reader.included, *(file.document for file in files)]
-    return Project(content, documents, read_file, variables, findings, misfits)
+    return reader.project(content, files, directory)
 
 
 class NoSuchFile(ComposeError):
@@ -141,32 +142,42 @@ def read_text(path: Path, read_file: ReadFile) -> str:
 
 
 @dataclass(frozen=True)
-class _File:
+class File:
     document: Document
     directory: Path
     content: Mapping[str, Any] = field(repr=False)
     overriding: Mapping[str, Set[KeyPath]] = field(repr=False)
     """By service, the paths at which it inherits nothing: tagged, empty, zero or false."""
+    emptied: Set[KeyPath] = field(repr=False)
 
 
 @dataclass(frozen=True)
-class _Reader:
+class Reader:
+    """Reads the files of one project by the rules of `docker stack deploy`."""
+
     environment: Mapping[str, str]
     variables: Variables
     """Those of the environment and of `.env`."""
     read_file: ReadFile
     findings: Diagnostics
     interpolated: bool
+    schema: Record
     including: tuple[Path, ...] = ()
     """The files whose includes led here."""
     included: list[Document] = field(default_factory=list)
     """The documents that any reader of the project has included."""
-    extended: dict[Path, _File] = field(default_factory=dict)
+    extended: dict[Path, File] = field(default_factory=dict)
     env_files: dict[Path, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def budget(self) -> Budget:
         return self.variables.budget
+
+    def project(self, content: Mapping[str, Any], files: Sequence[File], directory: Path) -> Project:
+        content = with_resolved_builds(content, self.variables, directory)
+        misfits = frozenset(problem.path for problem in self.findings.problems if problem.path)
+        documents = [*self.included, *(file.document for file in files)]
+        return Project(content, documents, self.read_file, self.variables, self.findings, misfits)
 
     def add_dotenv(self, directory: Path) -> None:
         """Adds the variables of `.env`, if there is one."""
@@ -183,32 +194,37 @@ class _Reader:
             self.budget.characters.use(len(text))
         return text
 
-    def file(self, source: Source, directory: Path) -> _File:
+    def file(self, source: Source, directory: Path) -> File:
         document = parse(source.text, source.name, self.budget)
-        for problem in document.problems:
-            self.findings.add(problem)
         if document.next_line:
             self.findings.warn(source.name, document.next_line, ANOTHER_DOCUMENT)
+        return self.file_of(document, directory)
+
+    def file_of(self, document: Document, directory: Path) -> File:
+        for problem in document.problems:
+            self.findings.add(problem)
         if self.interpolated:
             document = interpolate(document, self.variables, self.findings)
         place = Location(document, self.findings, self.budget, set(), keeps_variables=not self.interpolated)
-        content = FILE.read(document.content, place)
-        return _File(document, directory, content, _by_service(document.replaced | place.emptied))
+        content = self.schema.read(document.content, place)
+        return File(
+            document, directory, content, _by_service(document.replaced | place.emptied), place.emptied
+        )
 
-    def together(self, files: Sequence[_File]) -> dict[str, Any]:
+    def together(self, files: Sequence[File]) -> dict[str, Any]:
         """The merged content of all files; later ones override earlier ones."""
         content: dict[str, Any] = {}
         for number, file in enumerate(files, start=1):
             replaced = {path for later in files[number:] for path in later.document.replaced}
-            content = FILE.merge(content, self.completed(file, replaced))
+            content = self.schema.merge(content, self.completed(file, replaced))
         return content
 
-    def completed(self, file: _File, replaced: Set[KeyPath]) -> dict[str, Any]:
+    def completed(self, file: File, replaced: Set[KeyPath]) -> dict[str, Any]:
         """The file's content with included and extended parts, and absolute paths.
 
         Leaves out the paths in `replaced`: later files replace them, so they are not even read.
         """
-        content = dict(_without(file.content, replaced))
+        content = dict(without(file.content, replaced))
         includes = content.pop("include", ())
         services = content.get("services", {})
         inside = _by_service(replaced)
@@ -221,15 +237,15 @@ class _Reader:
             }
         for number, include in enumerate(includes):
             try:
-                self._take_up(content, _without(self._included(file, include), replaced))
+                self._take_up(content, without(self._included(file, include), replaced))
             except ComposeError as error:
                 self.findings.add(file.document.error(("include", number), str(error)))
         return content
 
-    def _included(self, file: _File, include: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _included(self, file: File, include: Mapping[str, Any]) -> Mapping[str, Any]:
         """The merged content of included files: a project of their own, with its directory and `.env`."""
-        paths = [Path(_absolute(file.directory, path)) for path in include["path"]]
-        directory = Path(_absolute(file.directory, include.get("project_directory", str(paths[0].parent))))
+        paths = [Path(absolute(file.directory, path)) for path in include["path"]]
+        directory = Path(absolute(file.directory, include.get("project_directory", str(paths[0].parent))))
         if repeated := next((path for path in paths if path in self.including), None):
             raise ComposeError(f"{repeated} includes itself")
         if len(self.included) + len(paths) > INCLUDED_MAX:
@@ -239,7 +255,7 @@ class _Reader:
             self, variables=variables, including=(*self.including, *paths), extended={}, env_files={}
         )
         for name in include.get("env_file", ()):
-            reader._add_variables(Path(_absolute(file.directory, name)))
+            reader._add_variables(Path(absolute(file.directory, name)))
         if "env_file" not in include:
             reader.add_dotenv(directory)
         files = [reader.file(Source(str(path), read_text(path, self.read_file)), directory) for path in paths]
@@ -260,7 +276,7 @@ class _Reader:
                     )
             content[section] = {**included[section], **own}
 
-    def _completed_service(self, file: _File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
+    def _completed_service(self, file: File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
         try:
             with located(f"{file.document.name}:{file.document.line_of(('services', name))}"):
                 return self._with_environment(self._service(file, name, (), replaced))
@@ -270,12 +286,14 @@ class _Reader:
             return {}
 
     def _service(
-        self, file: _File, name: str, heirs: tuple[tuple[str, str], ...], replaced: Set[KeyPath]
+        self, file: File, name: str, heirs: tuple[tuple[str, str], ...], replaced: Set[KeyPath]
     ) -> dict[str, Any]:
         """The service with what it extends. `heirs` extend this one, and replace its paths in `replaced`."""
-        service = dict(_without(file.content["services"][name], replaced))
+        service = dict(without(file.content["services"][name], replaced))
         extended = service.pop("extends", None)
         service = self._with_files(file, name, service)
+        if "build" in service:
+            service["build"] = with_absolute_paths(service["build"], file.directory)
         if extended is None:
             return service
         path = ("services", name, "extends")
@@ -295,20 +313,21 @@ class _Reader:
         self.budget.characters.use(characters, "through extends")
         if len(heirs) == 1:
             self.budget.ports.use(len(base.get("ports", ())), "counting those that services inherit")
-        return SERVICE.extend(base, service)
+        extended_services = self.schema.fields["services"].extend({name: base}, {name: service})
+        return dict(extended_services[name] or base)
 
-    def _extended_file(self, file: _File, name: str) -> _File:
-        path = Path(_absolute(file.directory, name))
+    def _extended_file(self, file: File, name: str) -> File:
+        path = Path(absolute(file.directory, name))
         if path not in self.extended:
             source = Source(str(path), read_text(path, self.read_file))
             self.extended[path] = self.file(source, path.parent)
         return self.extended[path]
 
-    def _with_files(self, file: _File, name: str, service: dict[str, Any]) -> dict[str, Any]:
+    def _with_files(self, file: File, name: str, service: dict[str, Any]) -> dict[str, Any]:
         """The service with the entries of its env files, and with absolute paths of its mounts."""
         for env_file in service.pop("env_file", ()):
             try:
-                entries = self._entries(Path(_absolute(file.directory, env_file["path"])))
+                entries = self._entries(Path(absolute(file.directory, env_file["path"])))
                 service.setdefault("env_file", []).append(entries)
             except NoSuchFile as error:
                 if env_file.get("required", True):
@@ -346,7 +365,7 @@ class _Reader:
     def _passed_on(self, name: str) -> str | None:
         return self.variables.inserted(name) if name in self.variables else None
 
-    def _with_source(self, file: _File, volume: dict[str, Any] | str) -> dict[str, Any] | str:
+    def _with_source(self, file: File, volume: dict[str, Any] | str) -> dict[str, Any] | str:
         if isinstance(volume, str) or volume.get("type") != "bind":
             return volume
         source = volume.get("source", "")
@@ -355,11 +374,11 @@ class _Reader:
         return _with_absolute(file.directory, "source", volume)
 
 
-def _without(found: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
+def without(found: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
     if not replaced or not isinstance(found, Mapping):
         return found
     return {
-        key: _without(value, replaced, (*path, key))
+        key: without(value, replaced, (*path, key))
         for key, value in found.items()
         if (*path, key) not in replaced
     }
@@ -392,10 +411,10 @@ def _size(value: Any) -> tuple[int, int]:
 
 
 def _with_absolute(directory: Path, key: str, found: dict[str, Any]) -> dict[str, Any]:
-    return {**found, key: _absolute(directory, found[key])} if key in found else found
+    return {**found, key: absolute(directory, found[key])} if key in found else found
 
 
-def _absolute(directory: Path, path: str) -> str:
+def absolute(directory: Path, path: str) -> str:
     return path if path.startswith("/") else os.path.normpath(directory / path)
 
 

@@ -256,6 +256,8 @@ FILE_REFERENCE = Record(
         "uid": Text(api="UID"),
         "gid": Text(api="GID"),
         "mode": FileMode(api="Mode"),
+        "x-archive-part": Integer(api="ArchivePart"),
+        "x-writable": Flag(api="Writable"),
     },
     required=("source",),
 )

@@ -185,16 +185,17 @@ class ServiceConverter:
         """The references to secrets or configs; their ids are known once they exist."""
         word = kind.removesuffix("s")
         declared = self._project.section(kind)
-        found: dict[str, dict[str, Any]] = {}
+        found: dict[tuple[str, int], dict[str, Any]] = {}
         for reference in self._service.get(kind, ()):
             source = reference.get("source", "")
             if source not in declared:
                 self._refuse(f'undefined {word} "{source}"', kind)
                 continue
             name, target = self._project.name_of(kind, source), reference.get("target") or source
-            if target in found:
+            key = (target, reference.get("x-archive-part", 0))
+            if key in found:
                 self._refuse(f"duplicate {word} target for {name} not allowed", kind)
-            found[target] = {
+            found[key] = {
                 f"{word.capitalize()}Name": name,
                 "File": {**DEFAULT_FILE, **schema.FILE_REFERENCE.to_api(reference), "Name": target},
             }

@@ -17,7 +17,7 @@ from swarmlet.api.defaults import with_defaults
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
-M = TypeVar("M", pb.Mount, pb.PortConfig, pb.SecretReference)
+M = TypeVar("M", pb.Mount, pb.PortConfig, pb.SecretReference, pb.ConfigReference)
 
 NEVER: Final[Version] = (9999, 0)
 
@@ -58,6 +58,7 @@ _PRESERVED_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
 # What tells entries apart.
 _MOUNT_KEY = attrgetter("type", "source", "target", "read_only")
 _SECRET_KEY = attrgetter("secret_name", "file.name")
+_CONFIG_KEY = attrgetter("config_name", "file.name")
 _PORT_KEY = attrgetter("protocol", "target_port", "published_port", "publish_mode")
 
 
@@ -71,6 +72,10 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
         for path, name, known_since in _PRESERVED_OF_MOUNTS:
             if version < known_since:
                 _keep(mount, known_mount, [path], name)
+    configs, earlier = (spec.task_template.container_spec.configs for spec in (requested, current))
+    for config, known_config in _known(configs, earlier, _CONFIG_KEY):
+        for name in ("archive_part", "writable"):
+            _keep(config, known_config, ["file"], name)
     for port, known_port in _known(requested.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
         for name in ("host_ip", "source"):
             _keep(port, known_port, [], name)

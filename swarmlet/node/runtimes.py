@@ -104,11 +104,12 @@ def _expected(config: DaemonConfig, state: StateDir, kept: RuntimeChoice | None)
 def make_runtime(
     choice: RuntimeChoice, config: DaemonConfig, *, owner: str, hostname: str, directory: Path
 ) -> Runtime:
-    """The engine need not answer yet. `directory` is for tasks that run as programs."""
+    """The engine need not answer yet. `directory` is for the files of tasks."""
     if choice.runtime == "docker":
         from swarmlet.runtime.docker.runtime import DockerRuntime
 
         runtime = DockerRuntime(config.docker_host, owner=owner, hostname=hostname)
+        runtime.files.on_disk = directory / "mounts"
         engine = socket_path(engine_url(config.docker_host))
         if engine is not None and config.docker_socket != NOWHERE:
             swarm = docker_socket_of(config.socket, config.docker_socket)

@@ -3,6 +3,7 @@
 Called by the runtimes while they prepare and remove a task. Files live below one
 directory per owner and task on a memory-backed file system; their data is never
 written to a disk and never logged. Template functions and context are SwarmKit's (template/context.go).
+Only the files of a Compose project, which may be large, executable or writable, are on the disk.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.project_files import is_project_file
 from swarmlet.api.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
@@ -42,6 +44,7 @@ class TaskFile:
     """On this host."""
     target: PurePosixPath
     """In a container."""
+    is_writable: bool = False
 
 
 class TaskFiles:
@@ -51,6 +54,8 @@ class TaskFiles:
         # Hashed: an owner may be a path, and the name of a directory is all we need.
         name = hashlib.sha256(owner.encode()).hexdigest()[:16]
         self.name = f"swarmlet-{os.getuid()}-{name}"
+        self.on_disk: Path | None = None
+        """The directory for the files of projects; None keeps them with the others."""
         self._lock = threading.Lock()
         """Keeps the owner's directory from being removed between its check and its use."""
 
@@ -79,6 +84,7 @@ class TaskFiles:
             root = self._directory()
             directory = root / task.id
             shutil.rmtree(directory, ignore_errors=True)
+            self._remove_from_disk(task.id)
             if is_for_another and os.getuid() == 0:
                 root.chmod(0o711)  # that user must be able to pass, not to list
             directory.mkdir(mode=0o700)
@@ -93,15 +99,22 @@ class TaskFiles:
             path = directory / str(number)
             if relative:
                 path = directory / f"{word}s" / (target.name if word == "secret" else target.relative_to("/"))
+            elif self.on_disk is not None and is_project_file(reference.file):
+                self.on_disk.mkdir(mode=0o700, parents=True, exist_ok=True)
+                path = self.on_disk / task.id / str(number)
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            ids = _host_ids(reference.file, owner_ids or (0, 0), root_ids)
             try:
-                _write(path, payloads.data(word, reference), reference.file, owner_ids or (0, 0), root_ids)
+                if reference.file.archive_part:
+                    _unpack(path, payloads.archive(reference.file.name), target, ids)
+                else:
+                    _write(path, payloads.data(word, reference), reference.file.mode, ids)
             except FileExistsError:
                 raise TaskRejected(
                     f"two {word}s would both be {path.name} in $SWARMLET_{word.upper()}S_DIR: "
                     "give one of them another file name as its target"
                 ) from None
-            files.append(TaskFile(path, target))
+            files.append(TaskFile(path, target, reference.file.writable))
         if is_for_another and os.getuid() == 0:
             os.chown(directory, *(owner_ids or root_ids))
         return files
@@ -115,6 +128,7 @@ class TaskFiles:
 
     def remove(self, task_id: str) -> None:
         """Removes the task's files, and the owner's directory with the last of them."""
+        self._remove_from_disk(task_id)
         with self._lock:
             directory = self.directory_of(task_id)
             if directory is None:
@@ -128,6 +142,10 @@ class TaskFiles:
         for base in memory_directories():
             if is_own_directory(base / self.name):
                 shutil.rmtree(base / self.name, ignore_errors=True)
+
+    def _remove_from_disk(self, task_id: str) -> None:
+        if self.on_disk is not None:
+            shutil.rmtree(self.on_disk / task_id, ignore_errors=True)
 
     def _directory(self) -> Path:
         """The owner's directory, made if it is missing."""
@@ -220,6 +238,12 @@ class _Payloads:
             hidden = "the template is invalid; the reason is hidden, as it may contain secret data"
             raise TaskRejected(f"{failed}: {hidden if secrets_read else error}") from None
 
+    def archive(self, target: str) -> bytes:
+        """The parts of the archive for this target, joined. Raises TaskRejected like `data`."""
+        parts = (config for config in self._container.configs if config.file.name == target)
+        ordered = sorted(parts, key=lambda config: config.file.archive_part)
+        return b"".join(self.data("config", config) for config in ordered)
+
     def _spec(self, word: str, reference: pb.SecretReference | pb.ConfigReference) -> Any:
         found = getattr(self._resources, f"{word}s").get(getattr(reference, f"{word}_id"))
         if found is None:
@@ -251,7 +275,7 @@ def _wanted(
         yield "secret", secret, _checked(secret_target(secret))
     for config in spec.configs:
         # A config with `runtime` is meant for the task's runtime, not for the task.
-        if not config.HasField("runtime"):
+        if not config.HasField("runtime") and config.file.archive_part <= 1:
             target = PurePosixPath("/") / (config.file.name or config.config_name)
             yield "config", config, _checked(target)
 
@@ -262,16 +286,31 @@ def _checked(target: PurePosixPath) -> PurePosixPath:
     return target
 
 
-def _write(
-    path: Path, data: bytes, file: pb.FileTarget, owner_ids: tuple[int, int], root_ids: tuple[int, int]
-) -> None:
+def _host_ids(
+    file: pb.FileTarget, owner_ids: tuple[int, int], root_ids: tuple[int, int]
+) -> tuple[int, int] | None:
+    """The file's owner on this host; None if the daemon cannot give files away."""
+    if os.getuid() != 0:
+        return None
+    return root_ids[0] + _number(file.uid, owner_ids[0]), root_ids[1] + _number(file.gid, owner_ids[1])
+
+
+def _unpack(path: Path, data: bytes, target: PurePosixPath, ids: tuple[int, int] | None) -> None:
+    from swarmlet.runtime.project_files import unpack
+
+    try:
+        unpack(data, path, ids)
+    except ValueError as error:
+        raise TaskRejected(f"cannot unpack the config for {target}: {error}") from None
+
+
+def _write(path: Path, data: bytes, mode: int, ids: tuple[int, int] | None) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as stream:
         stream.write(data)
-        if os.getuid() == 0:
-            uid, gid = _number(file.uid, owner_ids[0]), _number(file.gid, owner_ids[1])
-            os.fchown(stream.fileno(), root_ids[0] + uid, root_ids[1] + gid)
-        os.fchmod(stream.fileno(), (file.mode & 0o7777) or _DEFAULT_MODE)
+        if ids is not None:
+            os.fchown(stream.fileno(), *ids)
+        os.fchmod(stream.fileno(), (mode & 0o7777) or _DEFAULT_MODE)
 
 
 def _number(text: str, default: int) -> int:

@@ -13,7 +13,7 @@ from typing import ClassVar
 
 from google.protobuf.message import Message
 
-from swarmlet.api import docker_json, pb
+from swarmlet.api import docker_json, host_access, pb
 from swarmlet.api.constraints import node_matches, parse_constraints
 from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.tasktemplates import context_for, expand
@@ -163,7 +163,7 @@ PARSERS: Sequence[tuple[_Parser, str]] = [
     (flag_parsers.parse_secret, "source=key,target=/k,uid=1,mode=0400"),
     (flag_parsers.parse_ulimit, "nofile=1:2"),
     (flag_parsers.parse_extra_host, "db:10.0.0.1"),
-    (privileges.parse_device, "/dev/a:/dev/b:rw"),
+    (host_access.parse_device, "/dev/a:/dev/b:rw"),
     (privileges.parse_gpus, '"device=0,1",capabilities=utility,driver=x'),
     (ImageReference.parse, "localhost:5000/team/web:1@sha256:" + "0" * 64),
     (_read_constraint, "node.labels.zone==b"),

@@ -710,10 +710,18 @@ class FileTarget(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    ARCHIVE_PART_FIELD_NUMBER: _builtins.int
+    WRITABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     uid: _builtins.str
     gid: _builtins.str
     mode: _builtins.int
+    archive_part: _builtins.int
+    """Of a config, from feature level 4 on. Counts from 1: the data of the configs with this name, in this order, is
+    a compressed tar archive, whose content the task gets (see runtime/project_files.py).
+    """
+    writable: _builtins.bool
+    """Of a config, from feature level 4 on: the task may change its own copy."""
     def __init__(
         self,
         *,
@@ -721,10 +729,12 @@ class FileTarget(_message.Message):
         uid: _builtins.str = ...,
         gid: _builtins.str = ...,
         mode: _builtins.int = ...,
+        archive_part: _builtins.int = ...,
+        writable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "name", b"name", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_part", b"archive_part", "gid", b"gid", "mode", b"mode", "name", b"name", "uid", b"uid", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

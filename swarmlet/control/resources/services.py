@@ -13,6 +13,7 @@ from swarmlet.api.features import (
     DEFERRED_DATA_LEVEL,
     DEPLOYMENTS_LEVEL,
     IPV6_PORTS_LEVEL,
+    PROJECT_FILES_LEVEL,
     SECRET_VARIABLES_LEVEL,
     VOLUME_SAFEGUARDS_LEVEL,
     require_feature,
@@ -20,6 +21,7 @@ from swarmlet.api.features import (
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
+from swarmlet.api.project_files import has_project_files
 from swarmlet.api.revision import (
     is_held_back,
     is_rotation,
@@ -398,6 +400,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
         require_feature("--single-writer", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
         if refusal := single_writer_refusal(spec):
             raise FailedPrecondition(refusal)
+    if has_project_files(spec.task_template.container_spec):
+        require_feature("mounting files of a project", PROJECT_FILES_LEVEL, view.feature_level)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
     if has_secret_variables(spec.task_template.container_spec):

@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
+from swarmlet.api.project_files import is_project_file
 from swarmlet.api.secret_variables import validate_secret_variables
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
 from swarmlet.control.validation.backups import validate_policy
@@ -256,18 +257,20 @@ def _validate_health(health: pb.HealthConfig) -> None:
 
 def _validate_files(word: str, references: Sequence[tuple[str, str, pb.FileTarget]]) -> None:
     """Secrets and configs: whole references, and no two in the same file."""
-    taken: dict[str, str] = {}
+    taken: dict[tuple[str, int], str] = {}
     for object_id, name, file in references:
         if not object_id or not name:
             raise InvalidArgument(f"malformed {word} reference")
         if not file.name:
             raise InvalidArgument(f"malformed file {word} reference, invalid target file name provided")
-        if file.name in taken:
+        if word == "secret" and is_project_file(file):
+            raise InvalidArgument(f"secret {name} cannot be writable or an archive: only configs can")
+        place = (file.name, max(file.archive_part, 1))
+        if place in taken:
             raise InvalidArgument(
-                f"{word} references '{taken[file.name]}' and '{name}' "
-                f"have a conflicting target: '{file.name}'"
+                f"{word} references '{taken[place]}' and '{name}' have a conflicting target: '{file.name}'"
             )
-        taken[file.name] = name
+        taken[place] = name
 
 
 def _validate_update(config: pb.UpdateConfig, word: str) -> None:

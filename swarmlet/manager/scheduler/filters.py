@@ -15,7 +15,13 @@ from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import departure_in_words
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, NETWORK_OPTIONS_LEVEL, SECRET_VARIABLES_LEVEL
+from swarmlet.api.features import (
+    DEPLOYMENTS_LEVEL,
+    NETWORK_OPTIONS_LEVEL,
+    PROJECT_FILES_LEVEL,
+    SECRET_VARIABLES_LEVEL,
+)
+from swarmlet.api.project_files import has_project_files
 from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.api.secret_variables import has_secret_variables
 from swarmlet.api.taskstate import BACKUP_SERVICE
@@ -86,10 +92,11 @@ def _plugins(task: pb.Task) -> Check | None:
 
 
 def _network_configuration(task: pb.Task) -> Check | None:
-    """The node has the configuration networks that the task's refer to, and a version that can use these."""
+    """The node has the configuration networks that the task's refer to, and a version that can run it."""
     on = [each.network for each in task.networks_attachments]
     templates = sorted({network.spec.config_from.network for network in on} - {""})
     level = max((network.node_feature_level for network in on), default=0)
+    level = max(level, PROJECT_FILES_LEVEL if has_project_files(task.spec.container_spec) else 0)
     level = max(level, NETWORK_OPTIONS_LEVEL if templates else 0)
 
     def check(account: NodeInfo) -> Collection[str]:

@@ -35,7 +35,7 @@ def container_config(
 ) -> Json:
     """The body that creates the container of `task`. Raises TaskRejected for what no engine can do.
 
-    `files` are the task's secrets and configs on this host, bound read-only to their targets. `with_labels`
+    `files` are the task's secrets and configs on this host, bound to their targets. `with_labels`
     has the engine label them: with SELinux, containers read nothing else.
     """
     with rejected_if_invalid():
@@ -175,7 +175,12 @@ def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bo
     labelled = [file for file in files if with_labels and ":" not in str(file.target)]
     mounts = [docker_json.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
     mounts += [
-        {"Type": "bind", "Source": str(file.path), "Target": str(file.target), "ReadOnly": True}
+        {
+            "Type": "bind",
+            "Source": str(file.path),
+            "Target": str(file.target),
+            "ReadOnly": not file.is_writable,
+        }
         for file in files
         if file not in labelled
     ]
@@ -184,8 +189,25 @@ def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bo
     if tmpfs := {mount.target: _tmpfs_options(mount) for mount in spec.mounts if _has_tmpfs_options(mount)}:
         bound["Tmpfs"] = tmpfs
     if labelled:
-        bound["Binds"] = [f"{file.path}:{file.target}:ro,z" for file in labelled]
+        bound["Binds"] = [
+            f"{file.path}:{file.target}:{'rw' if file.is_writable else 'ro'},z" for file in labelled
+        ]
     return bound
+
+
+def with_older_binds(config: Json) -> Json:
+    """Gives mounts whose source is to be created the older form, in which engines before 23 create it."""
+    host = config["HostConfig"]
+    mounts, binds = [], list(host.get("Binds", ()))
+    for mount in host["Mounts"]:
+        options = mount.get("BindOptions") or {}
+        paths = f"{mount.get('Source')}:{mount['Target']}"
+        if options.get("CreateMountpoint") and not options.get("NonRecursive") and paths.count(":") == 1:
+            words = ("ro" if mount.get("ReadOnly") else "rw", options.get("Propagation"))
+            binds.append(f"{paths}:{','.join(filter(None, words))}")
+        else:
+            mounts.append(mount)
+    return config | {"HostConfig": host | {"Mounts": mounts, "Binds": binds}} if binds else config
 
 
 def _has_tmpfs_options(mount: pb.Mount) -> bool:

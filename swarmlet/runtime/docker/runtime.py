@@ -45,6 +45,7 @@ from swarmlet.runtime.docker.config import (
     container_config,
     endpoint_addresses,
     port_status,
+    with_older_binds,
 )
 from swarmlet.runtime.docker.config_networks import config_names
 from swarmlet.runtime.docker.containers import Container, Containers
@@ -440,6 +441,8 @@ class DockerController(Controller):
         config["HostConfig"]["Mounts"] = with_inherited(config["HostConfig"]["Mounts"], self._task)
         if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
+        if api_version < (1, 42):
+            config = with_older_binds(config)
         pull_auth = self._task.spec.container_spec.pull_auth
         pull = partial(self._runtime.images.provide, config["Image"], pull_auth, self._progress)
         await self._runtime.cleanup.provide(self._task, config["Image"], pull)

@@ -107,7 +107,7 @@ _TYPES: Mapping[str, Flag] = {
     "generic": Flag("list", _attachment("parse_generic_resource")),
     "host": Flag("list", _attachment("parse_extra_host")),
     "ip": Flag("list", _attachment("parse_ip")),
-    "device": Flag("device", _attachment("parse_device", "swarmlet.cli.commands.service.privileges")),
+    "device": Flag("device", _attachment("parse_device", "swarmlet.api.host_access")),
     "gpus": Flag("gpu-request", _attachment("parse_gpus", "swarmlet.cli.commands.service.privileges")),
     "credential-spec": Flag(
         "credential-spec", _attachment("parse_credential_spec", "swarmlet.cli.commands.service.privileges")

@@ -28,7 +28,7 @@ ALL_LINES = -1
 SORTED_BYTES_MAX = 64 << 20
 _LINE_BYTES = 500
 """The memory that a line takes besides its text."""
-_log_flags = together(
+log_flags = together(
     BoolFlag.option("--details", help="Show extra details provided to logs"),
     BoolFlag.option("-f", "--follow", help="Follow log output"),
     BoolFlag.option("--no-resolve", help="Do not map IDs to Names in output"),
@@ -52,20 +52,20 @@ _log_flags = together(
 
 
 @click.command("logs", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))
-@_log_flags
+@log_flags
 @click.pass_obj
 def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Fetch the logs of a service or task
 
     A task is named as `service ps` does, by its slot (web.1), or by its ID.
     """
-    request = pb.ServiceLogsRequest(reference=args[0], options=_wanted(given))
+    request = pb.ServiceLogsRequest(reference=args[0], options=log_options(given))
     client = options.connect()
     write_logs(client, request, given, [_service_of(client, args[0], raw=given["raw"])])
 
 
 @click.command("logs", cls=Command, usage="[OPTIONS] STACK", completes=names("stacks"))
-@_log_flags
+@log_flags
 @click.pass_obj
 def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Fetch the logs of a stack's services
@@ -73,7 +73,7 @@ def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -
     With --follow also of those that the stack gets later.
     """
     chosen = stack_filter(args[0])
-    request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=_wanted(given))
+    request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=log_options(given))
     client = options.connect()
     services = client.find(pb.Service, chosen)
     if not services:
@@ -81,7 +81,7 @@ def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -
     write_logs(client, request, given, services)
 
 
-def _wanted(given: Mapping[str, Any]) -> pb.LogOptions:
+def log_options(given: Mapping[str, Any]) -> pb.LogOptions:
     """Raises CliError for an invalid --tail or --since."""
     tail, since = given["tail"], given["since"]
     options = pb.LogOptions(

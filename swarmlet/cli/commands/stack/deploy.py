@@ -30,9 +30,14 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
     """`given` are the command's flags. Raises SwarmletError, and CliError for services that do not run."""
     cluster = cluster_of(client)
     state = result_of(read_state(cluster, stack))
-    unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
+    unwanted = state.services.keys() - {spec.name for spec in stack.services.values()} - stack.inactive
     plan = make_plan(stack, state, remove=unwanted if given["prune"] else (), force=given["force"])
-    put_images(client, [change.spec for change in plan.services], state.services, given)
+    by_resolution: dict[str, list[pb.ServiceSpec]] = {}
+    for change in plan.services:
+        when = stack.resolutions.get(change.spec.name, given["resolve_image"])
+        by_resolution.setdefault(when, []).append(change.spec)
+    for when, specs in by_resolution.items():
+        put_images(client, specs, state.services, {**given, "resolve_image": when})
     if given["dry_run"]:
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return

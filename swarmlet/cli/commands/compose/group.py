@@ -1,0 +1,146 @@
+"""`swarmlet compose`: deploy, show and remove the Compose project of a folder."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
+from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
+from swarmlet.cli.framework.completion import files, for_flag
+from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import filters_of, stack_filter, warn
+from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
+
+_PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
+
+
+@click.group("compose", cls=Group)
+@click.option("--env-file", "env_files", help="Read variables from this file in place of .env", **_PATHS)
+@click.option("-f", "--file", "files", help='Compose file, or "-" for stdin (default compose.yaml)', **_PATHS)
+@click.option("--profile", "profiles", multiple=True, metavar="strings", help="Enable a profile")
+@click.option("--project-directory", default="", metavar="string", help="Base folder of relative paths")
+@click.option("-p", "--project-name", default="", metavar="string", help="Name of the project and its stack")
+def compose(**_: Any) -> None:
+    """Deploy the Compose project of a folder"""
+
+
+@compose.command("up", usage="[OPTIONS] [SERVICE...]")
+@BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
+@dry_run_flags
+@BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the project")
+@click.option(
+    "--pull",
+    type=Flag("string", Choice("pull policy", "always", "missing", "never")),
+    help='When to look up the newest image of a tag ("always", "missing", "never") (default "missing")',
+)
+@quiet_flag
+@BoolFlag.option("--remove-orphans", help="Remove services that the files no longer have")
+@BoolFlag.option("--wait", hidden=True)
+@wait_timeout_flag
+@BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
+@click.pass_obj
+def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Deploy the project as a stack, with the meaning that Docker Compose gives its files
+
+    Sends the files that services mount, and keeps their data in pinned volumes. Waits until all
+    services run, unless --detach is given, and fails when one does not.
+    """
+    from swarmlet.cli.commands.compose.up import deploy_project
+
+    check_dry_run_flags(given)
+    deploy_project(options, project.read(args), given)
+
+
+@compose.command("down")
+@BoolFlag.option("--remove-orphans", hidden=True)
+@wait_timeout_flag
+@click.pass_obj
+def down(options: GlobalOptions, /, wait_timeout: WaitTimeout | None, **_: Any) -> None:
+    """Remove the project's stack, and keep its volumes"""
+    from swarmlet.api.volumes import describe_volumes, written_volumes
+    from swarmlet.cli.commands.stack.remove import remove_stacks
+
+    name = project.name()
+    client = options.connect()
+    services = client.find(pb.Service, stack_filter(name))
+    remove_stacks(client, [name], wait_timeout, detach=False)
+    if kept := {volume for service in services for volume in written_volumes(service.spec.task_template)}:
+        click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
+
+
+@compose.command("config", usage="[OPTIONS] [SERVICE...]")
+@click.option(
+    "--format",
+    "form",
+    type=Flag("string", Choice("format", "yaml", "json")),
+    help='Format of the output ("yaml", "json") (default "yaml")',
+)
+@BoolFlag.option("-q", "--quiet", help="Only validate the files")
+@BoolFlag.option("--services", help="Print the names of the services")
+@BoolFlag.option("--volumes", help="Print the names of the volumes")
+def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: bool) -> None:
+    """Print the merged files, with variables and paths resolved"""
+    import json
+
+    from swarmlet.compose.output import dump
+
+    found = project.read(args).project
+    found.findings.check()
+    warn(project.warnings_of(found))
+    if quiet:
+        return
+    if section := next((name for name, is_chosen in sections.items() if is_chosen), None):
+        click.echo("".join(f"{name}\n" for name in found.section(section)), nl=False)
+        return
+    content = project.as_file(found)
+    click.echo(json.dumps(content, indent=2) + "\n" if form == "json" else dump(content), nl=False)
+
+
+@compose.command("ps", usage="[OPTIONS] [SERVICE...]")
+@BoolFlag.option("-a", "--all", "everything", help="Also show tasks that were replaced")
+@filter_flag
+@format_flag
+@task_flags
+@click.pass_obj
+def ps(
+    options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], everything: bool, **given: Any
+) -> None:
+    """List the project's tasks"""
+    from swarmlet.cli.output.tasks import write_tasks
+
+    name = project.name()
+    client = options.connect()
+    ids = {service.id for service in project.services(client, name, args)}
+    tasks = [t for t in client.find(pb.Task, *filters_of(filters), stack_filter(name)) if t.service_id in ids]
+    if not everything:
+        # A slot's last task is shown even if it has ended: that is the service's state.
+        by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
+        last = {(task.service_id, task.slot or task.node_id): task.id for task in by_age}.values()
+        shown = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
+        tasks = [task for task in tasks if task.id in shown]
+    write_tasks(client, tasks, **given)
+
+
+@compose.command("logs", usage="[OPTIONS] [SERVICE]")
+@log_flags
+@click.pass_obj
+def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Fetch the logs of the project's services, or of one"""
+    name = project.name()
+    request = pb.ServiceLogsRequest(options=log_options(given))
+    client = options.connect()
+    services = project.services(client, name, args)
+    if not services:
+        raise CliError(f"nothing found in project: {name}")
+    if args:
+        request.reference = services[0].id
+    else:
+        request.service_label = stack_filter(name).values[0]
+    write_logs(client, request, given, services)

@@ -1,0 +1,83 @@
+"""The project that the flags of `compose`, the environment and the current folder name."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.requests import stack_filter
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+    from swarmlet.compose.project import Project
+    from swarmlet.compose.up.discovery import Options, Origin
+    from swarmlet.compose.up.reader import Application
+
+
+def read(selected: Sequence[str]) -> Application:
+    from swarmlet.compose.up.reader import read_application
+
+    return read_application(_origin(), _read_file, selected)
+
+
+def name() -> str:
+    """The project's name. It needs no valid file, and none at all if it is given."""
+    from swarmlet.compose.up.discovery import checked_name
+
+    given = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
+    return checked_name(given) if given else _origin().name
+
+
+def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service]:
+    """The deployed services with these names in the files, or all. Raises CliError for a missing one."""
+    from swarmlet.compose.up.names import service_name
+
+    found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
+    if missing := [key for key in keys if service_name(stack, key) not in found]:
+        raise CliError(f"no such service in project {stack}: {', '.join(missing)}")
+    return [found[service_name(stack, key)] for key in keys] or [*found.values()]
+
+
+def warnings_of(project: Project) -> Sequence[str]:
+    """The warnings, without the list of ignored keys."""
+    return replace(project, findings=replace(project.findings, ignored=set())).warnings
+
+
+def as_file(project: Project) -> dict[str, Any]:
+    """The content as a valid Compose file."""
+    content = {"name": project.content["name"], **deepcopy(dict(project.content))}
+    for service in content["services"].values():
+        for secret in service.get("build", {}).get("secrets", ()):
+            secret.pop("file", None)
+            secret.pop("environment", None)
+    return content
+
+
+def _options() -> Options:
+    from swarmlet.compose.up.discovery import Options
+
+    group = click.get_current_context().parent
+    assert group is not None
+    return Options(**group.params)
+
+
+def _origin() -> Origin:
+    from swarmlet.compose.up.discovery import discover
+
+    return discover(_options(), os.environ, Path.cwd(), _read_file)
+
+
+def _read_file(path: Path) -> bytes:
+    from swarmlet.compose.limits import read_file, read_stream
+    from swarmlet.compose.up.discovery import STANDARD_INPUT
+
+    return read_stream(sys.stdin.buffer) if str(path) == STANDARD_INPUT else read_file(path)

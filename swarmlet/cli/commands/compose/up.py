@@ -1,0 +1,66 @@
+"""`compose up`: translates the project into a stack, and deploys that."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.compose.project import warnings_of
+from swarmlet.cli.commands.stack.deploy import deploy_stack
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.requests import stack_filter, warn
+from swarmlet.compose.up.mounts import SOURCE_LABEL, Deployed
+from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.translation import translate
+
+_RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
+"""For each --pull, the value of --resolve-image."""
+
+
+def deploy_project(options: GlobalOptions, application: Application, given: Mapping[str, Any]) -> None:
+    """`given` are the command's flags. Raises SwarmletError and CliError."""
+    origin = application.origin
+    try:
+        application.project.findings.check()
+        if not application.project.section("services"):
+            raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
+        client = options.connect()
+        services = client.find(pb.Service, stack_filter(origin.name))
+        translation = translate(application, _deployed(client, origin.name, services))
+    finally:
+        warn(warnings_of(application.project))
+    stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
+    if translation.ignored:
+        warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
+    prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
+    known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
+    orphans = sorted({service.spec.name for service in services} - known)
+    if orphans and not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
+        warn(
+            [f"Found orphan services ({', '.join(orphans)}) for this project: --remove-orphans removes them"]
+        )
+    for line in translation.mounts:
+        click.echo(f"Mount of {one_line(line)}", err=bool(given["template"]))
+    flags = {
+        "prune": prune,
+        "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
+        "detach": given["detach"] and not given["wait"],
+    }
+    deploy_stack(client, stack, {**given, **flags})
+
+
+def _deployed(client: Client, stack: str, services: Sequence[pb.Service]) -> Deployed:
+    volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
+    mounts = [mount for service in services for mount in service.spec.task_template.container_spec.mounts]
+    configs = client.find(pb.Config, stack_filter(stack))
+    return Deployed(
+        volumes={*(volume.name for volume in volumes), *(mount.source for mount in mounts)},
+        sources={config.spec.labels.get(SOURCE_LABEL, "") for config in configs},
+    )

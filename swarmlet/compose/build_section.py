@@ -1,0 +1,93 @@
+"""The `build` section of a service: its keys, and its paths and variables resolved as by Compose."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from swarmlet.compose.field_types import Flag, Items, Merged, Pairs, Record, Scalar, Size, Text
+from swarmlet.compose.schema import SERVICE
+from swarmlet.compose.syntax import TextOr
+
+_REMOTE = re.compile(r"[a-z][a-z0-9+.-]*://|git@|github\.com/|service:")
+
+
+class _Build(TextOr):
+    def merge(self, base: dict[str, Any], later: dict[str, Any]) -> Any:
+        return self.extend(base, later)
+
+    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> Any:
+        return self.record.extend(base, own)
+
+    def is_absent(self, value: Any) -> bool:
+        # An empty section builds the project's folder.
+        return value is None
+
+
+BUILD = _Build(
+    Record(
+        {
+            **dict.fromkeys(
+                ("context", "dockerfile", "dockerfile_inline", "isolation", "network", "target"), Text()
+            ),
+            **dict.fromkeys(("cache_from", "cache_to", "entitlements", "platforms", "tags"), Items(Text())),
+            **dict.fromkeys(("additional_contexts", "labels", "ssh"), Pairs()),
+            **dict.fromkeys(("no_cache", "privileged", "pull"), Flag()),
+            **dict.fromkeys(("provenance", "sbom"), Scalar()),
+            **{key: SERVICE.fields[key] for key in ("extra_hosts", "secrets", "ulimits")},
+            "args": Pairs(alone=None),
+            "shm_size": Size(),
+        },
+        unused=("no_cache_filter",),
+    ),
+    lambda text: {"context": text},
+)
+
+
+def with_build(file: Record) -> Record:
+    """The schema of a stack's file, in which services may have `build`."""
+    services = Merged(replace(SERVICE, fields={**SERVICE.fields, "build": BUILD}))
+    return replace(file, fields={**file.fields, "services": services})
+
+
+def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, Any]:
+    def resolved(path: str) -> str:
+        return path if _REMOTE.match(path) else os.path.normpath(directory / Path(path).expanduser())
+
+    found = dict(build)
+    if "context" in build:
+        found["context"] = resolved(build["context"])
+    for key in build.keys() & {"additional_contexts", "ssh"}:
+        found[key] = {name: path and resolved(path) for name, path in build[key].items()}
+    return found
+
+
+def with_resolved_builds(
+    content: Mapping[str, Any], variables: Mapping[str, str], directory: Path
+) -> Mapping[str, Any]:
+    """The merged content, with the defaults, variables and secrets of its `build` sections."""
+    services = dict(content.get("services", {}))
+    for name, service in services.items():
+        if "build" not in service:
+            continue
+        build = {"context": str(directory), **service["build"]}
+        if "dockerfile_inline" not in build:
+            build.setdefault("dockerfile", "Dockerfile")
+        if "platform" in service:
+            build.setdefault("platforms", [service["platform"]])
+        if "args" in build:
+            args = {key: variables.get(key) if text is None else text for key, text in build["args"].items()}
+            build["args"] = {key: text for key, text in args.items() if text is not None}
+        if "secrets" in build:
+            build["secrets"] = [_with_origin(each, content.get("secrets", {})) for each in build["secrets"]]
+        services[name] = {**service, "build": build}
+    return {**content, "services": services}
+
+
+def _with_origin(reference: Mapping[str, Any], secrets: Mapping[str, Any]) -> dict[str, Any]:
+    declared = secrets.get(reference["source"], {})
+    return {**reference, **{key: declared[key] for key in ("file", "environment") if key in declared}}

@@ -1,0 +1,147 @@
+"""Finds a project as Compose does: its files, its folder, its variables and its name."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarmlet.compose.diagnostics import Diagnostics
+from swarmlet.compose.envfile import add_dotenv
+from swarmlet.compose.interpolation import Variables, substitute
+from swarmlet.compose.project import ReadFile, Source, absolute, read_text
+from swarmlet.compose.yaml_loader import ComposeError, parse
+
+STANDARD_INPUT = "-"
+_NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
+_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+_OVERRIDES = tuple(
+    f"{stem}.override.{suffix}" for stem in ("compose", "docker-compose") for suffix in ("yml", "yaml")
+)
+
+
+@dataclass(frozen=True)
+class Options:
+    """The flags of `compose`."""
+
+    files: Sequence[str] = ()
+    project_name: str = ""
+    project_directory: str = ""
+    env_files: Sequence[str] = ()
+    profiles: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Origin:
+    """What a project is read from."""
+
+    name: str
+    directory: Path
+    sources: Sequence[Source]
+    variables: Variables
+    """Those of the environment and of the project's env files."""
+    profiles: Sequence[str]
+    findings: Diagnostics
+
+    def is_set(self, variable: str) -> bool:
+        return _is_true(self.variables, variable)
+
+
+def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_file: ReadFile) -> Origin:
+    """Raises ComposeError. `read_file` gets the path "-" for standard input."""
+    variables, findings = Variables(environment), Diagnostics()
+    named = options.env_files or _listed(environment.get("COMPOSE_ENV_FILES", ""), ",")
+    paths = _paths(options.files, cwd)
+    first = _directory(options, paths, cwd)
+    # The `.env` of the current folder may name the files, and their folder may have another one.
+    _add_env_files(_paths(named, cwd) or _dotenv(first, variables), variables, findings, read_file)
+    if not paths:
+        separator = variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep
+        paths = _paths(_listed(variables.get("COMPOSE_FILE", ""), separator), cwd) or _default_files(first)
+    directory = _directory(options, paths, cwd)
+    if directory != first and not named:
+        _add_env_files(_dotenv(directory, variables), variables, findings, read_file)
+    sources = [
+        Source(os.path.relpath(path, cwd) if path.is_absolute() else "stdin", read_text(path, read_file))
+        for path in paths
+    ]
+    name = variables[_NAME_VARIABLE] = _name(options, sources, variables, directory)
+    profiles = options.profiles or _listed(variables.get("COMPOSE_PROFILES", ""), ",")
+    return Origin(name, directory, sources, variables, profiles, findings)
+
+
+def _is_true(variables: Mapping[str, str], name: str) -> bool:
+    return variables.get(name, "").lower() in ("1", "t", "true", "y", "yes")
+
+
+def _listed(text: str, separator: str) -> list[str]:
+    return [item.strip() for item in text.split(separator) if item.strip()]
+
+
+def _paths(names: Sequence[str], cwd: Path) -> list[Path]:
+    return [Path(name if name == STANDARD_INPUT else absolute(cwd, name)) for name in names]
+
+
+def _directory(options: Options, paths: Sequence[Path], cwd: Path) -> Path:
+    if options.project_directory:
+        return Path(os.path.normpath(cwd / options.project_directory))
+    return next((path.parent for path in paths if path.is_absolute()), cwd)
+
+
+def _dotenv(directory: Path, variables: Mapping[str, str]) -> list[Path]:
+    is_used = (directory / ".env").is_file() and not _is_true(variables, "COMPOSE_DISABLE_ENV_FILE")
+    return [directory / ".env"] if is_used else []
+
+
+def _add_env_files(
+    paths: Sequence[Path], variables: Variables, findings: Diagnostics, read_file: ReadFile
+) -> None:
+    """A later file overrides an earlier one, but none of them what is set already."""
+    given = set(variables)
+    for path in paths:
+        add_dotenv(read_text(path, read_file), str(path), variables, findings, given)
+
+
+def _default_files(start: Path) -> list[Path]:
+    """The nearest Compose file in `start` or above it, and its override."""
+    for directory in (start, *start.parents):
+        files, overrides = (
+            [directory / name for name in names if (directory / name).is_file()]
+            for names in (_FILES, _OVERRIDES)
+        )
+        if files:
+            return [files[0], *overrides[:1]]
+    raise ComposeError(
+        f"no configuration file provided: no compose.yaml in {start} or above it. Name one with --file"
+    )
+
+
+def _name(options: Options, sources: Sequence[Source], variables: Variables, directory: Path) -> str:
+    if given := options.project_name or variables.get(_NAME_VARIABLE):
+        return checked_name(given)
+    written = ""
+    for source in sources:
+        name = parse(source.text, source.name).content.get("name")
+        try:
+            written = substitute(name, variables) if name and isinstance(name, str) else written
+        except (ValueError, RecursionError) as error:
+            raise ComposeError(f"{source.name}: invalid name of the project: {error}") from None
+    if name := _normalized(written) or _normalized(directory.name):
+        return name
+    raise ComposeError(f"the name of {directory} gives no project name: choose one with --project-name")
+
+
+def checked_name(name: str) -> str:
+    """Returns the name of a project. Raises ComposeError if it is invalid."""
+    if name != _normalized(name):
+        raise ComposeError(
+            f'invalid project name "{name}": must consist only of lowercase alphanumeric characters, '
+            "hyphens, and underscores as well as start with a letter or number"
+        )
+    return name
+
+
+def _normalized(name: str) -> str:
+    return re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")

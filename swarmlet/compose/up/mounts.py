@@ -1,0 +1,254 @@
+"""Decides what becomes of each bind mount: the project's files travel as configs, its data stays in volumes.
+
+A decision holds for later deployments, because the swarm's volumes and configs are asked first. Nothing is
+ever written to a volume.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import stat
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.project_files import PART_BYTES, PROJECT_BYTES_MAX
+from swarmlet.api.volumes import is_local
+from swarmlet.compose.project import absolute
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.up import folders
+from swarmlet.compose.up.folders import CannotSend
+from swarmlet.compose.up.names import object_name
+from swarmlet.compose.up.reader import Application
+
+SOURCE_LABEL = "io.swarmlet.compose.source"
+"""On the configs of a mount: its source, relative to the project's folder."""
+_DATA_TARGET = re.compile(r"/var/lib/[^/]+|.*/(data|uploads|storage|logs?|backups?)|/var/log/.*")
+_OF_THE_SYSTEM = re.compile(r"/(dev|etc|lib|proc|run|sys|tmp|var/run)(/.*)?|/")
+
+Mount = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Deployed:
+    """What earlier deployments have left in the swarm."""
+
+    volumes: Set[str] = frozenset()
+    sources: Set[str] = frozenset()
+    """The values of SOURCE_LABEL on the project's configs."""
+
+
+class Mounts:
+    """Translates the mounts of services, and collects the volumes and configs that they then need."""
+
+    def __init__(self, application: Application, mounts: Mapping[str, Sequence[Mount]], deployed: Deployed):
+        """`mounts` are those of all services: a folder is data or files for all of them."""
+        self._project = application.project
+        self._stack = application.origin.name
+        self._directory = application.origin.directory
+        self._written = application.written
+        self._deployed = deployed
+        self._mounts = mounts
+        chosen = self._project.section(EXTENSION)
+        home = application.origin.variables.get("HOME", "~")
+        self._chosen = {
+            Path(absolute(self._directory, home + path[1:] if path.startswith("~") else path)): kind
+            for kind in ("files", "data")
+            for path in chosen.get(kind, ())
+        }
+        uses: dict[Path, list[Mount]] = {}
+        for mount in filter(self._is_local, (each for listed in mounts.values() for each in listed)):
+            uses.setdefault(Path(mount["source"]), []).append(mount)
+        self._data = {path: why for path in uses if (why := self._why_data(path, uses[path]))}
+        self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
+        self._packed_bytes = 0
+        self.volumes: dict[str, Any] = {}
+        self.configs: dict[str, Any] = {}
+        self.lines: list[str] = []
+        """For the user: what became of each mount."""
+
+    def translate(self, name: str, user: str) -> tuple[list[Mount], list[dict[str, Any]]]:
+        """The `volumes` and the additional `configs` of a service that runs as `user`. Records errors."""
+        volumes: list[Mount] = []
+        configs: list[dict[str, Any]] = []
+        for mount in self._mounts[name]:
+            source = Path(mount.get("source", ""))
+            shown = self._shown(mount)
+            try:
+                if not self._is_local(mount):
+                    volumes.append(mount)
+                    result = self._unchanged(mount)
+                elif source in self._data:
+                    volumes.append(self._volume(mount))
+                    result = f"pinned volume {self._volume_name(source)}{self._data[source]}"
+                else:
+                    references, result = self._files(name, mount, user)
+                    configs += references
+            except CannotSend as error:
+                self._project.refuse(("services", name, "volumes"), f"service {name}: {shown} {error}")
+            except OSError as error:
+                text = f"service {name}: cannot read {error.filename or shown}: {error.strerror}"
+                self._project.refuse(("services", name, "volumes"), text)
+            else:
+                self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
+        return volumes, configs
+
+    def _is_local(self, mount: Mount) -> bool:
+        """Whether the source is a path of this computer, not of the node."""
+        source = mount.get("source", "")
+        is_inside = self._directory.name and Path(source).is_relative_to(self._directory)
+        return mount["type"] == "bind" and bool(source in self._written or is_inside)
+
+    def _relative(self, path: Path) -> str:
+        """The same on each computer that has the project."""
+        written = self._written.get(str(path), "")
+        return (
+            os.path.normpath(written) if written.startswith("~") else os.path.relpath(path, self._directory)
+        )
+
+    def _shown(self, mount: Mount) -> str:
+        if not self._is_local(mount):
+            return str(mount.get("source", ""))
+        relative = self._relative(Path(mount["source"]))
+        return relative if relative.split("/")[0] in (".", "..", "~") else f"./{relative}"
+
+    def _volume_name(self, path: Path) -> str:
+        return object_name(f"{self._stack}_dir-{_slug(self._relative(path))}")
+
+    def _why_data(self, path: Path, uses: Sequence[Mount]) -> str:
+        """The end of the line that explains why the folder is data; empty if it is not."""
+        chosen, is_there = self._chosen.get(path), os.path.lexists(path)
+        if chosen == "files" or (is_there and not path.is_dir()):
+            return ""
+        if self._volume_name(path) in self._deployed.volumes:
+            return ", which keeps its data"
+        if not is_there:
+            is_made = all(use.get("bind", {}).get("create_host_path", True) for use in uses)
+            return ", new and empty: the folder does not exist here" if is_made or chosen else ""
+        targets = [use.get("target", "") for use in uses if not use.get("read_only")]
+        is_candidate = bool(targets) and not self._directory.is_relative_to(path)
+        try:
+            if (chosen or is_candidate) and folders.is_empty(path):
+                return ", new and empty"
+            is_data = (
+                is_candidate
+                and self._relative(path) not in self._deployed.sources
+                and (
+                    any(map(_DATA_TARGET.fullmatch, targets))
+                    or folders.is_written_by_container(path, self._directory)
+                )
+            )
+        except OSError:
+            # As with the folder of a database server, which only its own user may read.
+            is_data = is_candidate and not os.access(path, os.R_OK | os.X_OK)
+        if not (chosen or is_data):
+            return ""
+        advice = "" if chosen else f". If that is no data, list the folder below {EXTENSION}.files"
+        return f", new and empty: what the folder has here is NOT sent{advice}"
+
+    def _volume(self, mount: Mount) -> Mount:
+        name = self._volume_name(Path(mount["source"]))
+        self.volumes[f"/{name}"] = {"name": name}
+        # Copying the image's content gives the volume the owner that its program needs.
+        return {**{k: v for k, v in mount.items() if k != "bind"}, "type": "volume", "source": f"/{name}"}
+
+    def _unchanged(self, mount: Mount) -> str:
+        source = mount.get("source", "")
+        if mount["type"] == "bind":
+            if mount.get("read_only") or _OF_THE_SYSTEM.fullmatch(source):
+                return "the node's own"
+            return "the node's own, made if it is missing. A task on another node does not see its data"
+        if mount["type"] != "volume":
+            return "in memory"
+        declared = self._project.section("volumes").get(source, {})
+        name = declared.get("name") or f"{self._stack}_{source}"
+        if not source:
+            return "pinned volume without a name"
+        driver = pb.Driver(name=declared.get("driver"), options=declared.get("driver_opts"))
+        return f"{'pinned volume' if is_local(driver) else 'volume'} {name}"
+
+    def _files(self, service: str, mount: Mount, user: str) -> tuple[list[dict[str, Any]], str]:
+        """The references to the configs that hold the source, and the line's end."""
+        source, is_writable = Path(mount["source"]), not mount.get("read_only")
+        self._check_source(source, is_writable=is_writable)
+        target = PurePosixPath(mount.get("target", ""))
+        others = (PurePosixPath(each.get("target", "")) for each in self._mounts[service])
+        covered = {source / other.relative_to(target) for other in others if target in other.parents}
+        hidden = {path for path in (*covered, *self._data) if source in path.parents}
+        key = "+".join([self._relative(source), *sorted(map(self._relative, hidden))])
+        if key not in self._packed:
+            self._packed[key] = self._pack(key, source, hidden)
+        parts, entries = self._packed[key]
+        # The owner matters only to a program that writes, or that could not read the files otherwise.
+        is_private = is_writable or any(not found.st_mode & stat.S_IROTH for _, found in entries)
+        uid, _, gid = user.partition(":")
+        own = entries[0][1]
+        owner = {
+            "uid": uid if uid.isdecimal() else str(own.st_uid),
+            "gid": gid if gid.isdecimal() else str(own.st_gid),
+        }
+        common: dict[str, Any] = {"target": str(target), **(owner if is_private else {})}
+        common |= {"x-writable": True} if is_writable else {}
+        count = sum(not stat.S_ISDIR(found.st_mode) for _, found in entries)
+        line = f"{count} file{'s' * (count != 1)}, sent with the service"
+        if is_writable:
+            line += ". What a task writes there is lost when it is replaced"
+        return [{**part, **common} for part in parts], line
+
+    def _check_source(self, source: Path, *, is_writable: bool) -> None:
+        if not source.exists():
+            raise CannotSend("does not exist")
+        if not (source.is_dir() or source.is_file()):
+            raise CannotSend("is a socket, pipe or device of this computer, which nodes cannot have")
+        if self._chosen.get(source) == "files":
+            return
+        allow = f"list it below {EXTENSION}.files"
+        real, project = source.resolve(), self._directory.resolve()
+        if source.is_relative_to(self._directory) and not real.is_relative_to(project):
+            raise CannotSend(f"is a link that leads outside the project, to {real}: to send that, {allow}")
+        if self._relative(source).startswith("~"):
+            raise CannotSend(f"is in your home folder, not in the project: to send it to the nodes, {allow}")
+        if is_writable and source.is_file() and folders.is_database(source):
+            raise CannotSend("is a database, whose changes would be lost: mount an empty folder for it")
+
+    def _pack(
+        self, key: str, source: Path, hidden: Set[Path]
+    ) -> tuple[list[dict[str, Any]], list[folders.Entry]]:
+        name = f"{self._stack}_file-{_slug(key)}"
+        try:
+            entries = folders.list_entries(source, hidden)
+            mode, size = entries[0][1].st_mode, entries[0][1].st_size
+            # A plain config can be inspected. But nodes keep it in memory, which may be mounted with noexec.
+            is_plain = stat.S_ISREG(mode) and not mode & 0o111 and 0 < size <= PART_BYTES
+            data = source.read_bytes() if is_plain else folders.pack(entries)
+            self._packed_bytes += len(data)
+            if self._packed_bytes > PROJECT_BYTES_MAX:
+                raise CannotSend(f"brings the project's files to more than {PROJECT_BYTES_MAX >> 20} MiB")
+        except CannotSend as error:
+            raise CannotSend(
+                f"{error}, and cannot be sent to the nodes. Put it into the image; if it is data, list it "
+                f"below {EXTENSION}.data"
+            ) from None
+        parts = []
+        for number, start in enumerate(range(0, len(data), PART_BYTES), start=1):
+            config = object_name(name if is_plain else f"{name}.tgz.{number}")
+            self.configs[f"/{config}"] = {
+                "name": config,
+                "labels": {SOURCE_LABEL: self._relative(source)},
+                "content": data[start : start + PART_BYTES].decode(errors="surrogateescape"),
+            }
+            details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
+            parts.append({"source": f"/{config}", **details})
+        return parts, entries
+
+
+def _slug(path: str) -> str:
+    """A part of a name, which differs for each path."""
+    if re.fullmatch(r"[a-zA-Z0-9]([a-zA-Z0-9._]*[a-zA-Z0-9])?", path):
+        return path
+    words = re.findall(r"[a-zA-Z0-9]+", path.partition("+")[0])
+    return "-".join([*words, hashlib.sha256(os.fsencode(path)).hexdigest()[:6]])

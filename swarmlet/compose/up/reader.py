@@ -1,0 +1,167 @@
+"""Merges the files of a project by Compose's rules, and selects its services."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from swarmlet.compose.envfile import add_dotenv, raw_variables
+from swarmlet.compose.interpolation import Variables
+from swarmlet.compose.project import (
+    INCLUDED_MAX,
+    File,
+    NoSuchFile,
+    Project,
+    Reader,
+    ReadFile,
+    Source,
+    absolute,
+)
+from swarmlet.compose.up.discovery import Origin
+from swarmlet.compose.up.schema import FILE
+from swarmlet.compose.yaml_loader import ComposeError, parse
+
+
+@dataclass(frozen=True)
+class Application:
+    """A project as Compose sees it."""
+
+    origin: Origin
+    project: Project
+    """With the selected services only."""
+    inactive: Set[str]
+    """The other services."""
+    written: Mapping[str, str]
+    """By their absolute paths, the sources of mounts that the files give as relative ones, or with `~`."""
+
+
+def read_application(origin: Origin, read_file: ReadFile, selected: Collection[str] = ()) -> Application:
+    """Reads the `selected` services with their dependencies, or else all that the profiles enable.
+
+    Records and raises errors as `project.read` does.
+    """
+    reader = _Reader(origin.variables, origin.variables, read_file, origin.findings, True, FILE)
+    files = [file for source in origin.sources for file in reader.documents(source, origin.directory)]
+    content = reader.together(files)
+    every = {name: _with_implied_dependencies(each) for name, each in content.get("services", {}).items()}
+    active = _active(every, origin.profiles, selected)
+    content = {**content, "name": origin.name, "services": {name: every[name] for name in sorted(active)}}
+    content.pop("version", None)
+    project = reader.project(content, files, origin.directory)
+    for name, service in project.section("services").items():
+        reader.read_env_files(project, name, service)
+    return Application(origin, project, every.keys() - active, reader.written)
+
+
+@dataclass(frozen=True)
+class _Reader(Reader):
+    written: dict[str, str] = field(default_factory=dict)
+
+    def documents(self, source: Source, directory: Path) -> Iterator[File]:
+        """Each YAML document of the file overrides the earlier ones."""
+        lines = source.text.split("\n")
+        skipped = 0
+        for _ in range(INCLUDED_MAX):
+            document = parse("\n" * skipped + "\n".join(lines[skipped:]), source.name, self.budget)
+            yield self.file_of(document, directory)
+            if document.next_line <= skipped + 1:
+                return
+            skipped = document.next_line - 1
+        raise ComposeError(f"{source.name} has more than {INCLUDED_MAX} documents")
+
+    def together(self, files: Sequence[File]) -> dict[str, Any]:
+        """The merged content. Unlike in a stack, a later value also wins if it is empty, zero or false."""
+        content: dict[str, Any] = {}
+        for number, file in enumerate(files, start=1):
+            replaced = {path for later in files[number:] for path in later.document.replaced | later.emptied}
+            content = self.schema.extend(content, self.completed(file, replaced))
+        return content
+
+    def _with_files(self, file: File, name: str, service: dict[str, Any]) -> dict[str, Any]:
+        """The service with absolute paths. Its env files are read once it is known to be deployed."""
+        if "env_file" in service:
+            service["env_file"] = [
+                {**each, "path": self._path(file, each["path"]), "variables": self.variables}
+                for each in service["env_file"]
+            ]
+        if "label_file" in service:
+            service["label_file"] = [self._path(file, path) for path in service["label_file"]]
+        if "volumes" in service:
+            service["volumes"] = [self._mount(file, mount) for mount in service["volumes"]]
+        return service
+
+    def _mount(self, file: File, mount: dict[str, Any]) -> dict[str, Any]:
+        source = mount.get("source", "")
+        if mount["type"] != "bind" or not source or source.startswith("/"):
+            return mount
+        self.written[path := self._path(file, source)] = source
+        return {**mount, "source": path}
+
+    def _path(self, file: File, path: str) -> str:
+        if path.startswith("~") and "HOME" in self.variables:
+            return absolute(Path(self.variables["HOME"]), path[1:].lstrip("/"))
+        return absolute(file.directory, path)
+
+    def _with_environment(self, service: dict[str, Any]) -> dict[str, Any]:
+        """Gives variables without a value the project's; an empty one stays empty."""
+        for owner in (service, *service.get("pre_start", ())):
+            if "environment" in owner:
+                given = owner["environment"].items()
+                owner["environment"] = {k: self._passed_on(k) if text is None else text for k, text in given}
+        return service
+
+    def read_env_files(self, project: Project, name: str, service: dict[str, Any]) -> None:
+        """Replaces `env_file` and `label_file` by their entries, over which the service's own win."""
+        label_files = [{"path": path} for path in service.pop("label_file", ())]
+        for key, file_key, files in (
+            ("environment", "env_file", service.pop("env_file", ())),
+            ("labels", "label_file", label_files),
+        ):
+            own = service.get(key, {})
+            found: dict[str, str] = {}
+            for each in files:
+                try:
+                    found |= self._file_entries(each, {**found, **own})
+                except ComposeError as error:
+                    if each.get("required", True) or not isinstance(error, NoSuchFile):
+                        project.refuse(("services", name, file_key), str(error))
+            if found:
+                service[key] = {**found, **own}
+
+    def _file_entries(self, file: Mapping[str, Any], earlier: Mapping[str, str | None]) -> dict[str, str]:
+        text = self._env_text(Path(file["path"]))
+        project_variables = file.get("variables", self.variables)
+        known = {**{key: value for key, value in earlier.items() if value is not None}, **project_variables}
+        if file.get("format") == "raw":
+            return raw_variables(text, known)
+        variables = Variables(known, self.budget)
+        found = add_dotenv(text, file["path"], variables, self.findings, known.keys())
+        self.variables.missing.update(variables.missing)
+        return found
+
+
+def _with_implied_dependencies(service: dict[str, Any]) -> dict[str, Any]:
+    others = [text.partition(":")[0] for key in ("links", "volumes_from") for text in service.get(key, ())]
+    implied = {other: {"condition": "service_started"} for other in others if other != "container"}
+    return {**service, "depends_on": {**implied, **service.get("depends_on", {})}} if implied else service
+
+
+def _active(services: Mapping[str, Any], profiles: Sequence[str], selected: Collection[str]) -> set[str]:
+    """Naming a service enables its profiles."""
+    if unknown := sorted(set(selected) - services.keys()):
+        raise ComposeError(f"no such service: {', '.join(unknown)}")
+    requested = {*profiles, *(each for name in selected for each in services[name].get("profiles", ()))}
+    enabled = {
+        name
+        for name, service in services.items()
+        if "profiles" not in service or requested.intersection((*service["profiles"], "*"))
+    }
+    found: set[str] = set()
+    left = list(selected or enabled)
+    while left:
+        if (name := left.pop()) in enabled and name not in found:
+            found.add(name)
+            left += services[name].get("depends_on", {})
+    return found

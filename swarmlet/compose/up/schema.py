@@ -1,0 +1,243 @@
+"""Every key of the Compose specification, where it is read otherwise than for a stack.
+
+All keys are kept, so that `compose config` shows them; `support` says which of them a swarm carries out.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from swarmlet.compose import schema
+from swarmlet.compose.build_section import BUILD
+from swarmlet.compose.field_types import (
+    Count,
+    FieldType,
+    Flag,
+    Integer,
+    Items,
+    Location,
+    Merged,
+    Named,
+    Pairs,
+    Record,
+    Scalar,
+    Size,
+    Switch,
+    Text,
+    TextOrItems,
+    Word,
+)
+from swarmlet.compose.syntax import Attachments, Command, Port, Ports, TextOr, split_volume
+from swarmlet.compose.yaml_loader import BROKEN
+
+R = TypeVar("R", bound=Record)
+
+
+class _Unchecked(FieldType):
+    """The value of a key that is not carried out."""
+
+    def read(self, value: Any, place: Location) -> Any:
+        return value
+
+
+def _whole(record: R, **fields: FieldType) -> R:
+    """The record with other `fields`, and with the keys that a stack ignores."""
+    kept = dict.fromkeys(record.unused, _Unchecked())
+    return replace(record, fields={**kept, **record.fields, **fields}, unused=())
+
+
+def _inner(record: FieldType, *keys: str) -> Record:
+    for key in keys:
+        assert isinstance(record, Record)
+        record = record.fields[key]
+    if isinstance(record, Named):
+        record = record.item
+    assert isinstance(record, Record)
+    return record
+
+
+def split_words(text: str) -> list[str]:
+    """Splits a command as Compose does: it has no comments, and ends at an operator of the shell.
+
+    Raises ValueError for an unclosed quote or parenthesis.
+    """
+    words: list[str] = []
+    word: str | None = None
+    quote = ""
+    rest = iter(text)
+    for character in rest:
+        if character == "\\" and quote != "'":
+            following = next(rest, None)
+            if following is None:
+                raise ValueError("it ends with a backslash")
+            word = (word or "") + {"n": "\n", "t": "\t"}.get(following, following)
+        elif quote:
+            is_end = character == quote
+            word = (word or "") + ("" if is_end and quote in "'\"" else character)
+            quote = "" if is_end else quote
+        elif character in "'\"":
+            quote, word = character, word or ""
+        elif character == "`" or (character == "(" and (word or "").endswith("$")):
+            quote, word = character.replace("(", ")"), (word or "") + character
+        elif character in "()":
+            raise ValueError("put parentheses in quotes")
+        elif character in ";&|<>":
+            # As in 2>file.
+            word = None if character == ">" and word and word[0].isdigit() else word
+            break
+        elif character in " \t\r\n":
+            words += [] if word is None else [word]
+            word = None
+        else:
+            word = (word or "") + character
+    if quote:
+        raise ValueError(f"a closing {quote} is missing")
+    return words if word is None else [*words, word]
+
+
+class _Command(Command):
+    """An empty command differs from a missing one: it replaces the image's."""
+
+    def read(self, value: Any, place: Location) -> Any:
+        if not isinstance(value, str):
+            return None if value is None else super().read(value, place)
+        try:
+            return split_words(value)
+        except ValueError as error:
+            raise place.error(f"is not a valid command: {error}") from None
+
+    def is_absent(self, value: Any) -> bool:
+        return value is None
+
+
+class _SizeOrUnlimited(Size):
+    def read(self, value: Any, place: Location) -> str:
+        return "-1" if value in (-1, "-1") else super().read(value, place)
+
+
+class _DeviceCount(Integer):
+    def read(self, value: Any, place: Location) -> int:
+        return -1 if isinstance(value, str) and value.lower() == "all" else super().read(value, place)
+
+
+class _Gpus(Items):
+    def read(self, value: Any, place: Location) -> list[Any]:
+        return super().read([{"count": -1}] if value == "all" else value, place)
+
+
+@dataclass(frozen=True)
+class _Unique(TextOrItems):
+    """A list in which an entry replaces an earlier one with the same `key`, also within one file."""
+
+    key: Callable[[Any], Hashable] = repr
+
+    def read(self, value: Any, place: Location) -> list[Any]:
+        return self.extend([], super().read(value, place))
+
+    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
+        return [*{self.key(item): item for item in (*base, *own)}.values()]
+
+
+class _Ports(Ports):
+    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
+        return self.extend([], super().read(value, place))
+
+    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        def key(port: dict[str, Any]) -> Hashable:
+            return port.get("host_ip"), port.get("published"), port.get("target"), port.get("protocol", "tcp")
+
+        return [*{key(port): port for port in (*base, *own)}.values()]
+
+
+class _PublishedPort(Integer):
+    def read(self, value: Any, place: Location) -> int:
+        return 0 if value == "" else super().read(value, place)
+
+
+class _Mount(TextOr):
+    def read(self, value: Any, place: Location) -> Any:
+        found = super().read(value, place)
+        if found is not BROKEN and "target" in found:
+            found["target"] = posixpath.normpath(found["target"])
+        return found
+
+
+def _short_mount(text: str) -> dict[str, Any]:
+    found = split_volume(text)
+    labels = {"z", "Z"}.intersection(text.split(":")[2].split(",")) if text.count(":") == 2 else ()
+    if labels and found["type"] == "bind":
+        found.setdefault("bind", {})["selinux"] = min(labels)
+    return found
+
+
+def _short_device(text: str) -> dict[str, str]:
+    source, *rest = text.split(":")
+    if len(rest) > 2:
+        raise ValueError("too many colons")
+    return {"source": source, **dict(zip(("target", "permissions"), rest, strict=False))}
+
+
+_DEVICE_REQUEST = Record(
+    {
+        "capabilities": Items(Text(), api="Capabilities"),
+        "count": _DeviceCount(least=-1, api="Count"),
+        "device_ids": Items(Text(), api="DeviceIDs"),
+        "driver": Text(api="Driver"),
+        "options": Pairs(api="Options"),
+    }
+)
+_RESOURCES = _inner(schema.DEPLOY, "resources")
+_DEPLOY = _whole(
+    schema.DEPLOY,
+    resources=_whole(
+        _RESOURCES, reservations=_whole(_inner(_RESOURCES, "reservations"), devices=Items(_DEVICE_REQUEST))
+    ),
+)
+_MOUNT = _whole(
+    schema.MOUNT,
+    type=Word(("volume", "bind", "tmpfs", "npipe", "cluster", "image")),
+    bind=_whole(
+        _inner(schema.MOUNT, "bind"),
+        create_host_path=Switch(),
+        recursive=Word(("enabled", "disabled", "writable", "readonly")),
+    ),
+    volume=_whole(_inner(schema.MOUNT, "volume"), labels=Pairs()),
+)
+_DEVICE = Record({"source": Text(), "target": Text(), "permissions": Text()}, required=("source",))
+_ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
+_SERVICE = _whole(
+    schema.SERVICE,
+    **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), _Unique(Text())),
+    **dict.fromkeys(("label_file", "links", "security_opt", "volumes_from"), _Unique(Text())),
+    **dict.fromkeys(("container_name", "network_mode", "platform", "pull_policy", "runtime"), Text()),
+    **dict.fromkeys(("cpu_period", "cpu_quota"), Integer(least=-1)),
+    **dict.fromkeys(("privileged", "use_api_socket"), Flag()),
+    **dict.fromkeys(("command", "entrypoint"), _Command()),
+    build=BUILD,
+    deploy=_DEPLOY,
+    devices=_Unique(TextOr(_DEVICE, _short_device), lambda device: device.get("target", device["source"])),
+    env_file=_Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
+    expose=Items(Scalar()),
+    gpus=_Gpus(_DEVICE_REQUEST),
+    mem_swappiness=Count(least=-1),
+    memswap_limit=_SizeOrUnlimited(),
+    networks=Attachments(_whole(_inner(schema.SERVICE, "networks"))),
+    ports=_Ports(Port(_whole(schema.PORT, published=_PublishedPort()))),
+    shm_size=Size(),
+    tmpfs=_Unique(Text(), lambda text: text.partition(":")[0]),
+    volumes=_Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
+)
+FILE = _whole(
+    schema.FILE,
+    services=Merged(_SERVICE),
+    networks=Named(_whole(schema.NETWORK, enable_ipv4=Switch())),
+    **{schema.EXTENSION: Record({"data": Items(Text()), "files": Items(Text())})},
+)
+
+
+def device_request(request: dict[str, Any]) -> dict[str, Any]:
+    """A request as Docker's API has it; without a number or ids, it is for all devices."""
+    return {**({} if "device_ids" in request else {"Count": -1}), **_DEVICE_REQUEST.to_api(request)}

@@ -1,0 +1,229 @@
+"""Rewrites one service of a Compose project as the service of a stack that behaves the same."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.docker_json import from_docker
+from swarmlet.api.host_access import parse_device, set_security_options
+from swarmlet.api.volumes import written_volumes
+from swarmlet.api.writers import single_writer_refusal
+from swarmlet.compose.project import Project
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.service import DEFAULT_NETWORK
+from swarmlet.compose.up.mounts import Mount
+from swarmlet.compose.up.schema import device_request
+from swarmlet.util.quantities import parse_bytes
+
+ENGINE_SOCKET = "/var/run/docker.sock"
+_CPU_PERIOD = 100_000
+_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
+"""As engines report them."""
+_TMPFS_DEFAULTS = ("rw", "noexec", "nosuid", "nodev")
+
+
+def own_mounts(project: Project, name: str) -> list[Mount]:
+    """The service's `volumes`, with the mounts that its other keys stand for. Records errors."""
+    service = project.section("services")[name]
+    implied: list[Mount] = []
+    if "shm_size" in service:
+        implied.append({"type": "tmpfs", "target": "/dev/shm", "tmpfs": {"size": service["shm_size"]}})
+    if service.get("use_api_socket"):
+        implied.append({"type": "bind", "source": ENGINE_SOCKET, "target": ENGINE_SOCKET})
+    for text in service.get("tmpfs", ()):
+        try:
+            implied.append(_tmpfs(text, project.findings.ignored))
+        except ValueError as error:
+            project.refuse(("services", name, "tmpfs"), f"service {name}: invalid tmpfs {text}: {error}")
+    for mount in service.get("volumes", ()):
+        if mount["type"] == "image":
+            text = f"service {name}: a swarm cannot mount an image: copy its files in a Dockerfile"
+            project.refuse(("services", name, "volumes"), text)
+        else:
+            # Compose ignores the options of other types.
+            others = {"bind", "volume", "tmpfs"} - {mount["type"]}
+            implied.append({key: value for key, value in mount.items() if key not in others})
+    return by_target(implied)
+
+
+def by_target(mounts: Sequence[Mount]) -> list[Mount]:
+    """The last mount for each target."""
+    return [*{mount.get("target"): mount for mount in mounts}.values()]
+
+
+def _tmpfs(text: str, ignored: set[str]) -> Mount:
+    """`PATH[:OPTIONS]` as a mount. Raises ValueError."""
+    target, _, listed = text.partition(":")
+    options = dict(option.partition("=")[::2] for option in listed.split(",") if option)
+    tmpfs: dict[str, Any] = {"exec": options.pop("exec", None) is not None}
+    if "size" in options:
+        tmpfs["size"] = str(parse_bytes(options.pop("size")))
+    # Without its owner, the mode could keep the program out; the default lets everybody write.
+    if "mode" in options and options.get("uid", "0") == options.get("gid", "0") == "0":
+        tmpfs["mode"] = int(options.pop("mode"), 8)
+    read_only = options.pop("ro", None) is not None
+    ignored.update(f"tmpfs.{option}" for option in options.keys() - _TMPFS_DEFAULTS)
+    return {"type": "tmpfs", "target": posixpath.normpath(target), "read_only": read_only, "tmpfs": tmpfs}
+
+
+def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dict[str, Any]:
+    """The service without its mounts, in the keys that a stack has. `complete_spec` adds the rest."""
+    service: dict[str, Any] = deepcopy(project.section("services")[name])
+    deploy = service.setdefault("deploy", {})
+    service["environment"] = {
+        # Compose has no templates.
+        key: value and value.replace("{{", '{{"{{"}}')
+        for key, value in service.get("environment", {}).items()
+    }
+    if service.get("entrypoint") == []:
+        service["entrypoint"] = [""]
+    if service.get("healthcheck", {}).get("disable"):
+        service["healthcheck"] = {"disable": True}
+    if "restart_policy" not in deploy:
+        if service.get("restart") in ("no", "false"):
+            deploy["restart_policy"] = {"condition": "none"}
+        elif "restart" not in service and not must_complete:
+            # A program that is done stays so, as in Compose; one that has lost its node must come back.
+            deploy["restart_policy"] = {"condition": "on-failure"}
+    if service.get("cpu_quota", 0) > 0:
+        cpus = service["cpu_quota"] / (service.get("cpu_period") or _CPU_PERIOD)
+        deploy.setdefault("resources", {}).setdefault("limits", {}).setdefault("cpus", f"{cpus:.3f}")
+    if architecture := "".join(service.get("platform", "").split("/")[1:2]):
+        constraint = f"node.platform.arch=={_ARCHITECTURES.get(architecture, architecture)}"
+        deploy.setdefault("placement", {}).setdefault("constraints", []).append(constraint)
+    if service.get("pull_policy") == "always" and "image" in service:
+        service.pop("build", None)
+    _set_networks(project, name, service)
+    return service
+
+
+def network_of_mode(mode: str) -> str:
+    """The key of the external network for a `network_mode`, which no file can have."""
+    return f"/{mode}"
+
+
+def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
+    mode = service.get("network_mode", DEFAULT_NETWORK)
+    if mode != DEFAULT_NETWORK:
+        if "networks" in service:
+            text = f"service {name} declares mutually exclusive `network_mode` and `networks`"
+            project.refuse(("services", name, "network_mode"), text)
+        service["networks"] = {network_of_mode(mode): None}
+        if mode in ("host", "none") and service.pop("ports", None):
+            project.warn(("services", name, "ports"), f"ports are not published with network_mode: {mode}")
+        elif mode == "bridge":
+            service["ports"] = [{**port, "mode": "host"} for port in service.get("ports", ())]
+        return
+    aliases = [service.get("container_name") or f"{project.stack}-{name}-1", *_link_names(project, name)]
+    networks = service["networks"] = service.get("networks") or {DEFAULT_NETWORK: None}
+    for key, settings in networks.items():
+        if project.name_of("networks", key) not in ("bridge", "host", "none"):
+            every = dict.fromkeys([*(settings or {}).get("aliases", ()), *aliases])
+            networks[key] = {**(settings or {}), "aliases": [alias for alias in every if alias != name]}
+
+
+def _link_names(project: Project, name: str) -> Iterator[str]:
+    for service in project.section("services").values():
+        for link in service.get("links", ()):
+            other, _, alias = link.partition(":")
+            if other == name and alias:
+                yield alias
+
+
+def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, directory: Path) -> None:
+    """Adds to the spec of a rewritten service what the file of a stack cannot say. Records errors."""
+    service = project.section("services")[name]
+    try:
+        _set_privileges(service, spec.task_template.container_spec, project, directory)
+        _set_swap(service, spec.task_template.resources)
+    except ValueError as error:
+        project.refuse(("services", name), f"service {name}: {error}")
+    written = {mount.get("target"): mount for mount in service["volumes"]}
+    for mount in spec.task_template.container_spec.mounts:
+        _set_mount_options(written.get(mount.target or None, {}), mount, project.findings.ignored)
+    _set_rollout(service, spec)
+
+
+def _set_privileges(
+    service: Mapping[str, Any], container: pb.ContainerSpec, project: Project, directory: Path
+) -> None:
+    privileges = pb.Privileges(privileged=service.get("privileged", False))
+    options = service.get("security_opt", ())
+    set_security_options(
+        privileges, options, "security_opt", lambda path: project.read_file(directory / path)
+    )
+    reserved = service["deploy"].get("resources", {}).get("reservations", {}).get("devices", ())
+    requests = [
+        *reserved,
+        *({**gpu, "capabilities": [*gpu.get("capabilities", ()), "gpu"]} for gpu in service.get("gpus", ())),
+    ]
+    if service.get("runtime") == "nvidia" and not requests:
+        requests.append({"driver": "nvidia", "capabilities": ["gpu"]})
+    for device in service.get("devices", ()):
+        if "=" in device["source"] and not device["source"].startswith("/"):
+            requests.append({"driver": "cdi", "device_ids": [device["source"]]})
+        else:
+            parts = (device["source"], device.get("target"), device.get("permissions"))
+            privileges.devices.append(parse_device(":".join(filter(None, parts))))
+    privileges.device_requests.extend(from_docker(pb.DeviceRequest, device_request(r)) for r in requests)
+    container.privileges.MergeFrom(privileges)
+
+
+def _set_swap(service: Mapping[str, Any], resources: pb.ResourceRequirements) -> None:
+    if "mem_swappiness" in service:
+        resources.memory_swappiness = service["mem_swappiness"]
+    total, memory = int(service.get("memswap_limit", 0)), resources.limits.memory_bytes
+    if total > 0 and not 0 < memory <= total:
+        raise ValueError("memswap_limit includes the memory: it needs a mem_limit that is not larger")
+    if total and memory:
+        resources.swap_bytes = -1 if total == -1 else total - memory
+
+
+def _set_mount_options(written: Mount, mount: pb.Mount, ignored: set[str]) -> None:
+    if mount.type == pb.MOUNT_TYPE_BIND:
+        bind, options = written.get("bind", {}), mount.bind_options
+        options.create_mountpoint = bind.get("create_host_path", True)
+        options.non_recursive = bind.get("recursive") == "disabled"
+        options.read_only_non_recursive = mount.read_only and bind.get("recursive") == "writable"
+        options.read_only_force_recursive = mount.read_only and bind.get("recursive") == "readonly"
+        if "selinux" in bind:
+            ignored.add("volumes.bind.selinux")
+    elif labels := written.get("volume", {}).get("labels"):
+        mount.volume_options.labels.update(labels)
+    elif written.get("tmpfs", {}).get("exec"):
+        mount.tmpfs_options.options.add(words=["exec"])
+
+
+def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
+    """Protects the service's data, or else its requests; what the file says stays."""
+    task, chosen = spec.task_template, service.get(EXTENSION, {})
+    mounts = task.container_spec.mounts
+    has_data = any(
+        mount.type == pb.MOUNT_TYPE_VOLUME or (mount.type == pb.MOUNT_TYPE_BIND and not mount.read_only)
+        for mount in mounts
+    )
+    uses_host = "network_mode" in service or any(
+        port.publish_mode == pb.PUBLISH_MODE_HOST for port in spec.endpoint_spec.ports
+    )
+    is_replicated = spec.mode.HasField("replicated")
+    if (
+        is_replicated
+        and spec.endpoint_spec.routes
+        and not (has_data or uses_host or chosen.get("pin_volumes"))
+    ):
+        for key in ("update_config", "rollback_config"):
+            if "order" not in service["deploy"].get(key, {}):
+                if not spec.HasField(key):
+                    getattr(spec, key).parallelism = 1
+                getattr(spec, key).order = pb.UPDATE_ORDER_START_FIRST
+    elif not task.placement.HasField("pin_volumes") and not task.placement.sticky_volumes:
+        # Also without mounts: Compose keeps the volumes that an image declares.
+        task.placement.pin_volumes = True
+    is_undecided = is_replicated and not task.placement.HasField("single_writer")
+    if is_undecided and written_volumes(task) and not single_writer_refusal(spec):
+        task.placement.single_writer = True

@@ -1,0 +1,169 @@
+"""Turns a Compose project into a stack that behaves the same on several hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, convert
+from swarmlet.compose.project import Project, absolute
+from swarmlet.compose.service import DEFAULT_NETWORK
+from swarmlet.compose.up.mounts import Deployed, Mount, Mounts
+from swarmlet.compose.up.names import dns_name, object_name, service_name
+from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.service import (
+    as_stack_service,
+    by_target,
+    complete_spec,
+    network_of_mode,
+    own_mounts,
+)
+from swarmlet.compose.up.support import check_support
+from swarmlet.compose.validation import validate
+
+_NOT_LOOKED_UP_AGAIN = ("missing", "if_not_present", "build")
+
+
+@dataclass(frozen=True)
+class Translation:
+    stack: Stack
+    mounts: Sequence[str]
+    """What became of each mount, a line each."""
+    ignored: Sequence[str]
+    """The keys that have no meaning on several hosts."""
+
+
+def translate(application: Application, deployed: Deployed) -> Translation:
+    """Raises ComposeError with all errors of the project."""
+    name = application.origin.name
+    project = replace(application.project, stack=name)
+    services = project.section("services")
+    ignored = check_support(project)
+    declared = dict(project.section("volumes"))
+    mounts = Mounts(application, _mounts(application, project, declared), deployed)
+    completing = {
+        other
+        for service in services.values()
+        for other, dependency in service.get("depends_on", {}).items()
+        if dependency.get("condition") == COMPLETED
+    }
+    rewritten = {}
+    for key, written in services.items():
+        service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
+        service["volumes"], configs = mounts.translate(key, written.get("user", ""))
+        service["configs"] = [*written.get("configs", ()), *configs]
+        service["depends_on"] = _dependencies(application, key)
+    content = {
+        "services": rewritten,
+        "networks": _networks(project),
+        "volumes": {**declared, **mounts.volumes},
+        "secrets": _used(project, "secrets"),
+        "configs": {**_used(project, "configs"), **mounts.configs},
+    }
+    project = replace(project, content=content)
+    stack = convert(project, name)
+    for key, spec in stack.services.items():
+        spec.name = service_name(name, key)
+        complete_spec(project, key, spec, application.origin.directory)
+    validate(project, stack)
+    policies = {spec.name: services[key].get("pull_policy") for key, spec in stack.services.items()}
+    stack = replace(
+        stack,
+        inactive={service_name(name, key) for key in application.inactive},
+        resolutions={
+            service: "never" if policy == "never" else "always"
+            for service, policy in policies.items()
+            if policy and policy not in _NOT_LOOKED_UP_AGAIN
+        },
+    )
+    return Translation(stack, mounts.lines, sorted({*ignored, *project.findings.ignored}))
+
+
+def _dependencies(application: Application, name: str) -> dict[str, Any]:
+    """A service's name resolves once it is healthy, so that is when it counts as started."""
+    project = application.project
+    found = {}
+    for other, dependency in project.section("services")[name].get("depends_on", {}).items():
+        if other not in application.inactive:
+            is_started = dependency.get("condition") != COMPLETED
+            found[other] = {**dependency, "condition": HEALTHY} if is_started else dependency
+        elif dependency.get("required", True):
+            text = f'service "{name}" depends on service "{other}", whose profile is not enabled'
+            project.refuse(("services", name, "depends_on", other), text)
+    return found
+
+
+def _mounts(application: Application, project: Project, declared: dict[str, Any]) -> dict[str, list[Mount]]:
+    """The mounts of each service, with those of `volumes_from`. Adds the volumes for these to `declared`."""
+    services = project.section("services")
+    own = {name: [_bound(application, each) for each in own_mounts(project, name)] for name in services}
+    lenders = {
+        name: [text.partition(":")[::2] for text in service.get("volumes_from", ())]
+        for name, service in services.items()
+    }
+    for other in {other for listed in lenders.values() for other, _ in listed} & own.keys():
+        for number, mount in enumerate(own[other]):
+            if mount["type"] == "volume" and not mount.get("source"):
+                # Only a volume with a name can be shared.
+                key = object_name(f"{other}{mount.get('target')}")
+                declared[key], own[other][number] = {}, {**mount, "source": key}
+    found = own
+    for _ in range(sum(map(bool, lenders.values()))):
+        found = {
+            name: by_target(
+                [*(m for other, mode in lenders[name] for m in _lent(found, other, mode)), *mounts]
+            )
+            for name, mounts in own.items()
+        }
+    return found
+
+
+def _lent(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str) -> list[Mount]:
+    shared = [mount for mount in mounts.get(other, ()) if mount["type"] != "tmpfs"]
+    return [{**mount, "read_only": True} for mount in shared] if mode == "ro" else shared
+
+
+def _bound(application: Application, mount: Mount) -> Mount:
+    """A volume that only stands for a folder of the project is a bind mount of that folder."""
+    volume = application.project.section("volumes").get(mount.get("source", ""), {})
+    options, directory = volume.get("driver_opts", {}), application.origin.directory
+    if mount["type"] != "volume" or "bind" not in options.get("o", "").split(",") or "device" not in options:
+        return mount
+    source = absolute(directory, options["device"])
+    if not source.startswith(f"{directory}/"):
+        return mount
+    return {
+        **{key: value for key, value in mount.items() if key != "volume"},
+        "type": "bind",
+        "source": source,
+    }
+
+
+def _networks(project: Project) -> dict[str, Any]:
+    found = {}
+    for key, network in {DEFAULT_NETWORK: {}, **project.section("networks")}.items():
+        found[key] = dict(network)
+        if network.get("external"):
+            continue
+        found[key]["name"] = dns_name(project.name_of("networks", key))
+        if network.get("driver", "bridge") == "bridge":
+            # A bridge ends at its host.
+            found[key].pop("driver", None)
+            if found[key].pop("driver_opts", None):
+                project.findings.ignored.add("networks.driver_opts")
+    for service in project.section("services").values():
+        if mode := service.get("network_mode"):
+            found[network_of_mode(mode)] = {"name": mode, "external": True}
+    return found
+
+
+def _used(project: Project, kind: str) -> dict[str, Any]:
+    """The secrets or configs that services get; Compose does not read the others."""
+    services = project.section("services").values()
+    used = {reference["source"] for service in services for reference in service.get(kind, ())}
+    return {
+        key: each if each.get("external") else {**each, "name": object_name(project.name_of(kind, key))}
+        for key, each in project.section(kind).items()
+        if key in used
+    }
