@@ -20,7 +20,7 @@ from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
 from swarmlet.control.events import EventLog
 from swarmlet.control.executions import execute, service_stats
 from swarmlet.control.interface import ControlInterface, R
-from swarmlet.control.leader_only import not_leader, while_leading
+from swarmlet.control.leader_only import LeaderAgents, not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
 from swarmlet.control.resources import volume_calls, volume_moves
 from swarmlet.control.resources.access import AccessTokens
@@ -76,7 +76,8 @@ class Control(
         self.agents = AuditedAgents(self.agents, self.store)
         self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
         self.restic = Restic(self.store.view, self.runs, own_id=lambda: self.consensus.node_id, now=self.now)
-        self.restores = Restores(self.store, self.agents, self.runs, self.restic, self.now, self.rng)
+        agents = LeaderAgents(self.agents, self.consensus)
+        self.restores = Restores(self.store, agents, self.runs, self.restic, self.now, self.rng)
 
     def by(self, author: pb.Author) -> ControlInterface:
         """The same control, with its changes and commands recorded for `author`."""

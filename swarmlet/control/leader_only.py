@@ -6,11 +6,13 @@ Agents then connect to another manager.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
 
+from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader
+from swarmlet.control.agents import AgentCaller
 from swarmlet.control.interface import R
 from swarmlet.raft.consensus import Consensus
 from swarmlet.util.task_set import cancel
@@ -41,6 +43,29 @@ async def while_leading(consensus: Consensus, responses: AsyncGenerator[R, None]
             finally:
                 await cancel(following)
             yield response
+
+
+class LeaderAgents:
+    """Implements `AgentCaller` for work that cannot be cancelled: its calls end with the leadership.
+
+    On a former leader, a call would otherwise wait for ever for the node's session.
+    """
+
+    def __init__(self, agents: AgentCaller, consensus: Consensus) -> None:
+        self._agents = agents
+        self._consensus = consensus
+
+    def call(
+        self,
+        node_id: str,
+        request: pb.AgentCall,
+        inputs: AsyncIterator[pb.ExecInput] | None = None,
+        **limits: float,
+    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+        return while_leading(self._consensus, self._agents.call(node_id, request, inputs, **limits))
+
+    async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
+        return await self._agents.connected(node_id, is_patient=is_patient)
 
 
 async def _until_deposed(consensus: Consensus, term: int) -> None:

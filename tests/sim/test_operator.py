@@ -53,9 +53,9 @@ FAULTS = [
 ]
 
 
-def schedule_of(commands):
+def schedule_of(commands, **world):
     steps = tuple(Step(float(number), act, args) for number, (act, args) in enumerate(commands))
-    return Schedule("operator", 0, float(len(steps)), WORLD, steps)
+    return Schedule("operator", 0, float(len(steps)), WORLD | world, steps)
 
 
 @pytest.mark.parametrize(("mutant", "commands", "found"), FAULTS, ids=[each[0].__name__ for each in FAULTS])
@@ -81,6 +81,16 @@ def test_a_story_has_the_command_and_the_tasks_that_led_to_a_violation():
     assert command < start
     assert story[start + 1].startswith("VIOLATION worker.1")
     assert story[-1] == "| status 0"
+
+
+def test_a_restore_of_a_volume_ends_when_its_leader_is_replaced():
+    stall = ("pause", {"name": "leader", "delay": 0.5, "seconds": 6.0})
+    commands = [DATABASE, ("backup", {}), stall, ("restore_volume", {"node": ""})]
+
+    outcome = play(schedule_of(commands, managers=3, workers=0))
+
+    assert not outcome.violations, "\n".join(outcome.story)
+    assert any("shop_data was interrupted, because a manager was lost" in line for line in outcome.story)
 
 
 def test_an_operator_seed_is_one_history():
