@@ -184,6 +184,9 @@ class DataOperator(StackOperator):
 
     # ---- looking
 
+    def _is_steady(self) -> bool:
+        return super()._is_steady() and not is_moving(self._claim())
+
     def _engines(self) -> dict[str, ShopEngine]:
         return {host.engine.hostname: cast(ShopEngine, host.engine) for host in self.world.hosts.values()}
 
