@@ -93,7 +93,16 @@ class DeploymentChecker:
                     need = replace(need, tasks=min(shop.replicas[other], canary or shop.replicas[other]))
                 needs.append(need)
             self._request(key, releases[key], Gates(steps[key], needs))
+            self._request_rotation(key, releases[key])
         return releases
+
+    def _request_rotation(self, key: str, release: Release) -> None:
+        """A file that changes only a secret rotates it, also for the tasks that a canary holds back."""
+        service = self.service(key)
+        if service.gate.HasField("stable") and self.release_of(service.spec)[:2] == release[:2]:
+            stable = self.release_of(service.gate.stable.spec)
+            for gates in list(self._requested[key].get(stable, ())):
+                self._request(key, stable._replace(secret=release.secret), gates)
 
     def image_requested(self, service: pb.Service, image: str) -> Release:
         """Call it before `service update --image`."""
