@@ -177,6 +177,8 @@ class DataOperator(StackOperator):
         await self.world.until(self._is_steady, STEADY_TIMEOUT_SECONDS, poll_seconds=0.25)
         await self.world.until(lambda: not is_moving(self._claim()), SETTLE_SECONDS)
         claim, holders = self._claim().spec, self._holders()
+        # Until the first write after a move, its source has all writes too.
+        holders = [name for name in holders if self._engines()[name].volumes[VOLUME].mark is None] or holders
         if holders and (
             claim.released or claim.node_id not in self.world.hosts or claim.hostname not in holders
         ):
