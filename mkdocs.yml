@@ -27,6 +27,7 @@ nav:
   - Overview: index.md
   - First steps: first-steps.md
   - From a laptop: remote.md
+  - From a CI job: ci.md
   - Concepts: concepts.md
   - Services:
       - Containers: containers.md

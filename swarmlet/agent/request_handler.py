@@ -35,7 +35,11 @@ class _Work:
     one_off: TaskMachine | None = None
     """The task that ends with this call."""
     inputs: asyncio.Queue[pb.ExecInput] = field(default_factory=lambda: asyncio.Queue(1))
-    """Of a call about a volume."""
+    """Of a call that transfers data."""
+
+    @property
+    def is_transfer(self) -> bool:
+        return self.call.WhichOneof("call") in ("volume", "image")
 
     async def queued(self) -> AsyncIterator[pb.ExecInput]:
         while True:
@@ -73,7 +77,7 @@ class RequestHandler:
                 await pipe_dump(self._worker, message.pipe_from, work.execution)
             elif work.execution is not None:
                 await _give(work.execution, message)
-            elif work.call.HasField("volume"):
+            elif work.is_transfer:
                 await work.inputs.put(message)
 
         responses = self._responses(work)
@@ -88,7 +92,7 @@ class RequestHandler:
             # To the end: this task may be cancelled twice, by the broken stream and by the manager.
             if work.execution is not None:
                 await self._closing.see_through(work.execution.close())
-            elif work.call.HasField("volume"):
+            elif work.is_transfer:
                 await self._closing.see_through(responses.aclose())
 
     async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
@@ -128,6 +132,10 @@ class RequestHandler:
                 async with aclosing(self._runtime.volume_call(work.call.volume, work.queued())) as responses:
                     async for response in responses:
                         yield pb.AgentAnswer(volume=response)
+            case "image":
+                async with aclosing(self._runtime.image_call(work.call.image, work.queued())) as answers:
+                    async for answer in answers:
+                        yield pb.AgentAnswer(image=answer)
             case _:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
 

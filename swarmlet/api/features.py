@@ -29,7 +29,7 @@ node's description says which level its version knows.
 3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
 4: secrets and configs that change with their services; single writers; backups of volumes.
    Options of routes, and trusted proxies.
-   Files of Compose projects.
+   Files of Compose projects. Pushed images.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -43,6 +43,7 @@ SECRET_VARIABLES_LEVEL = 4
 DEFERRED_DATA_LEVEL = 4
 ROUTE_OPTIONS_LEVEL = 4
 PROJECT_FILES_LEVEL = 4
+PUSHED_IMAGES_LEVEL = 4
 PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
 

@@ -7,7 +7,7 @@ the swarm with --with-registry-auth.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -16,13 +16,14 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, DaemonError, fail_with
 from swarmlet.cli.registry_auth import registry_auth
 from swarmlet.cli.requests import warn
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
-from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, warnings_of
+from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
 from swarmlet.registry.reference import with_tag
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
@@ -84,8 +85,33 @@ def put_images(
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
 
 
+def list_images(client: Client) -> Sequence[pb.ListedImage]:
+    """The pushed images; none on a daemon that is too old for them."""
+    try:
+        return client.read(client.control.ListImages, pb.ListImagesRequest()).images
+    except DaemonError as error:
+        if error.code is StatusCode.UNIMPLEMENTED:
+            return []
+        raise
+
+
+def pinned_push(spec: pb.PushedImageSpec) -> PinnedImage:
+    return PinnedImage(spec.name, placeable(each.platform.partition("/")[::2] for each in spec.variants))
+
+
+def lost_images(listed: Iterable[pb.ListedImage]) -> list[str]:
+    """A sentence for each pushed image that services need and no node has."""
+    return [
+        f"image {each.image.spec.name} of {', '.join(each.services)} is on no node that is up: {PUSH_AGAIN}"
+        for each in listed
+        if each.services and not each.hostnames
+    ]
+
+
 def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: bool) -> None:
     """Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned."""
+    _resolve_pushed(client, [each for each in lookups if is_pushed(each.image)])
+    lookups = [each for each in lookups if not is_pushed(each.image)]
     if not send_request or not _is_for_containers(client):
         for lookup in lookups:
             lookup.found = PinnedImage(with_tag(lookup.image))
@@ -95,6 +121,17 @@ def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: b
         lookup.found = pinned[lookup.image]
     _retry_with_stored_logins(client, [each for each in lookups if each.found.is_turned_down])
     _retry_with_own_logins([each for each in lookups if each.found.is_turned_down and not each.login])
+
+
+def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
+    """Takes their platforms from the swarm. Raises CliError for an image that it does not know."""
+    if not lookups:
+        return
+    specs = {each.image.spec.name: each.image.spec for each in list_images(client)}
+    for lookup in lookups:
+        if lookup.image not in specs:
+            raise CliError(f'image {lookup.image} is not in the swarm, see "swarmlet image ls": {PUSH_AGAIN}')
+        lookup.found = pinned_push(specs[lookup.image])
 
 
 def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> None:

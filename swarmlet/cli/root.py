@@ -25,6 +25,7 @@ _COMMAND_GROUPS = {
     "daemon": Lazy("swarmlet.cli.commands.daemon", "daemon", "Run a node"),
     "dashboard": Lazy("swarmlet.cli.commands.dashboard", "dashboard", "Open the dashboard in a browser"),
     "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
+    "image": Lazy("swarmlet.cli.commands.image", "image", "Manage images that need no registry"),
     "info": Lazy(
         "swarmlet.cli.commands.system.group", "info", "Display information about this daemon and its swarm"
     ),

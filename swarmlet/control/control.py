@@ -30,6 +30,7 @@ from swarmlet.control.resources.images import Images
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
+from swarmlet.control.resources.pushed_images import ImageTransfers, list_images
 from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.route_certificates import RouteCertificates
@@ -75,6 +76,7 @@ class Control(
         self.store.annotate = partial(annotate, self.store)
         self.agents = AuditedAgents(self.agents, self.store)
         self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
+        self.image_transfers = ImageTransfers(self.store, self.agents, self.now)
         self.restic = Restic(self.store.view, self.runs, own_id=lambda: self.consensus.node_id, now=self.now)
         agents = LeaderAgents(self.agents, self.consensus)
         self.restores = Restores(self.store, agents, self.runs, self.restic, self.now, self.rng)
@@ -119,6 +121,14 @@ class Control(
 
     def run_task(self, requests: AsyncIterator[pb.RunTaskRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
         return self._once(self.runs.run(requests, own_id=self.consensus.node_id))
+
+    async def list_images(self, request: pb.ListImagesRequest) -> pb.ListImagesResponse:
+        return await list_images(self.store.view)
+
+    def push_image(
+        self, requests: AsyncIterator[pb.PushImageRequest]
+    ) -> AsyncGenerator[pb.PushImageResponse, None]:
+        return self._once(self.image_transfers.push(requests))
 
     def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
         own_id = self.consensus.node_id

@@ -31,7 +31,7 @@ _LABEL = "com.docker.swarm."
 def is_event(change: Change) -> bool:
     """Whether users see the change: not if the cluster only updates its own records."""
     new, old = change.new, change.old
-    if isinstance(change.current, (pb.Cluster, pb.FollowedTag)):
+    if isinstance(change.current, (pb.Cluster, pb.FollowedTag, pb.PushedImage)):
         return False
     if isinstance(change.current, pb.Task):
         return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
@@ -173,6 +173,7 @@ def _name(
     | pb.Config
     | pb.Cluster
     | pb.FollowedTag
+    | pb.PushedImage
     | pb.Certificate,
 ) -> str:
     if isinstance(value, pb.Node):

@@ -201,6 +201,9 @@ class ControlInterface:
 
     list_routes = _read(pb.ListRoutesRequest, pb.ListRoutesResponse)
 
+    list_images = _read(pb.ListImagesRequest, pb.ListImagesResponse)
+    push_image = _converse(pb.PushImageRequest, pb.PushImageResponse)
+
     list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
     claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
     release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)

@@ -50,6 +50,7 @@ from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.grpc import DispatcherService
 from swarmlet.manager.image_follower import CheckTag, ImageFollower
+from swarmlet.manager.image_replicator import ImageReplicator
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
@@ -445,6 +446,7 @@ class Manager:
             "transport-switch": lambda: keep_on_transport(self.dispatcher, self.address),
             "volume-move": lambda: keep_moving(store, self._calls, now),
             "volume-marks": lambda: reconcile_marks(store, self._calls),
+            "pushed-images": lambda: ImageReplicator(store, self._control.image_transfers, now).run(),
             "notifications": lambda: keep_notifying(self._control, now, self._outages),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),

@@ -180,6 +180,7 @@ class NodeNetwork:
             self._standalone_networks = self.runtime.guests
             self.runtime.engine_changed = self.standalone_changed
             self.runtime.follow_volumes(self.standalone_changed)
+            self.runtime.follow_images(self.standalone_changed)
             self.runtime.set_overlay_support(self.without_overlays, self.balancer, self.without_encryption)
             if self._plane is not None:
                 self.runtime.ingress_ipv6 = self._ingress_ipv6

@@ -12,6 +12,7 @@ from queue import SimpleQueue
 from typing import Final, Self
 
 from swarmlet.api import pb
+from swarmlet.api.pushed_images import is_pushed
 from swarmlet.registry.reference import ImageReference, with_tag
 
 QUESTIONS_AT_ONCE_MAX: Final = 16
@@ -107,6 +108,8 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
         look_up,
     )
 
+    if is_pushed(image):
+        return PinnedImage(image)
     name = with_tag(image)
     try:
         reference = ImageReference.parse(name)

@@ -221,6 +221,11 @@ class Runtime(Protocol):
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
         """Inspects, exports, imports, marks or removes a local volume. Raises SwarmletError."""
 
+    def image_call(
+        self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        """Inspects, exports, loads or removes a pushed image. Raises SwarmletError."""
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes items that no task uses. Raises SwarmletError."""
 

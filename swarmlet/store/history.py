@@ -17,6 +17,7 @@ from itertools import chain, takewhile
 from typing import Final, NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.pushed_images import pushed_images_of
 
 CLIENT_RECORDS_MAX: Final = 5_000
 OWN_RECORDS_MAX: Final = 2_000
@@ -43,7 +44,7 @@ class History:
         self._own: deque[Record] = deque(maxlen=OWN_RECORDS_MAX)
         self._revisions: dict[str, tuple[bytes, ...]] = {}
         self._versions: dict[str, tuple[frozenset[str], ...]] = {}
-        """The ids of the secrets and configs in each revision that a service can go back to."""
+        """The secrets, configs and pushed images of each revision that a service can go back to."""
         self._version_counts: Counter[str] = Counter()
         self.last_index = 0
         """Of the newest record."""
@@ -68,7 +69,7 @@ class History:
         return service_id in self._revisions
 
     def refers_to(self, version_id: str) -> bool:
-        """Whether a revision uses this version of a secret or config."""
+        """Whether a revision uses this version of a secret or config, or the pushed image of this name."""
         return version_id in self._version_counts
 
     def service_ids(self) -> list[str]:
@@ -116,7 +117,7 @@ class History:
     def add_revision(self, revision: pb.ServiceRevision) -> None:
         earlier = self._revisions.get(revision.service_id, ())
         self._revisions[revision.service_id] = (*earlier, _encoded(revision))[-REVISIONS_KEPT:]
-        added = version_ids(revision.spec.task_template)
+        added = version_ids(revision.spec.task_template).union(pushed_images_of(revision.spec))
         versions = (*self._versions.get(revision.service_id, ()), added)
         self._version_counts.update(added)
         self._versions[revision.service_id] = versions[-REVISIONS_SHOWN:]

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
+from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.routes.spec import route_name
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import has_mounts, is_moving, volume_names
@@ -30,6 +31,7 @@ StoredObject = (
     | pb.Certificate
     | pb.VolumeClaim
     | pb.FollowedTag
+    | pb.PushedImage
 )
 T = TypeVar(
     "T",
@@ -43,6 +45,7 @@ T = TypeVar(
     pb.Certificate,
     pb.VolumeClaim,
     pb.FollowedTag,
+    pb.PushedImage,
 )
 
 IndexKeys = Callable[[T], Iterable[object]]
@@ -225,6 +228,7 @@ class Tables:
                 "awaits_lease": lambda n: {True for lease in n.leases if lease.is_waiting},
                 "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
+                "pushed_image": lambda n: n.description.pushed_images,
                 "share_network": lambda n: [s.network_id for s in n.shares],
             },
             dates_specs=True,
@@ -243,6 +247,7 @@ class Tables:
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
                 "route_host": lambda s: dict.fromkeys(route.host for route in s.spec.endpoint_spec.routes),
+                "pushed_image": lambda s: pushed_images_of(s.spec),
                 "followed_tag": lambda s: [tag] if (tag := followed_tag(s.spec)) else [],
                 "webhook": lambda s: [key for hook in s.webhooks for key in (hook.id, hook.digest)],
                 "virtual_ip_network": lambda s: [vip.network_id for vip in s.endpoint.virtual_ips],
@@ -263,6 +268,7 @@ class Tables:
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": volume_names,
+                "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
             },
             followed=["node"],
@@ -299,6 +305,7 @@ class Tables:
             },
         )
         self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)
+        self.pushed_images = Table(pb.PushedImage, unique_name=lambda i: i.spec.name)
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())
         self._by_type: dict[type[StoredObject], Table[Any]] = {table.content: table for table in tables}

@@ -3591,6 +3591,151 @@ class RemoveAccessTokenResponse(_message.Message):
 Global___RemoveAccessTokenResponse: _TypeAlias = RemoveAccessTokenResponse  # noqa: Y015
 
 @_typing.final
+class ListImagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListImagesRequest: _TypeAlias = ListImagesRequest  # noqa: Y015
+
+@_typing.final
+class ListedImage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    HOSTNAMES_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def image(self) -> _objects_pb2.PushedImage:
+        """Only its name if a service uses it, but it was not pushed to this swarm."""
+
+    @_builtins.property
+    def hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of the nodes that have it and are not down."""
+
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services whose present spec has it."""
+
+    def __init__(
+        self,
+        *,
+        image: _objects_pb2.PushedImage | None = ...,
+        hostnames: _abc.Iterable[_builtins.str] | None = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostnames", b"hostnames", "image", b"image", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedImage: _TypeAlias = ListedImage  # noqa: Y015
+
+@_typing.final
+class ListImagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedImage]: ...
+    def __init__(
+        self,
+        *,
+        images: _abc.Iterable[Global___ListedImage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListImagesResponse: _TypeAlias = ListImagesResponse  # noqa: Y015
+
+@_typing.final
+class PushImageRequest(_message.Message):
+    """Pushes the variant for one platform. The first request describes it; the others have the archive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: _builtins.int
+    PLATFORM_FIELD_NUMBER: _builtins.int
+    LAYERS_FIELD_NUMBER: _builtins.int
+    LAYER_BYTES_FIELD_NUMBER: _builtins.int
+    SENDS_ALL_LAYERS_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    platform: _builtins.str
+    sends_all_layers: _builtins.bool
+    """No layer is left out, whatever the nodes say."""
+    data: _builtins.bytes
+    @_builtins.property
+    def spec(self) -> _objects_pb2.PushedImageSpec: ...
+    @_builtins.property
+    def layers(self) -> _operations_pb2.ImageLayers: ...
+    @_builtins.property
+    def layer_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of each layer, not compressed."""
+
+    def __init__(
+        self,
+        *,
+        spec: _objects_pb2.PushedImageSpec | None = ...,
+        platform: _builtins.str = ...,
+        layers: _operations_pb2.ImageLayers | None = ...,
+        layer_bytes: _abc.Iterable[_builtins.int] | None = ...,
+        sends_all_layers: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["layers", b"layers", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "layer_bytes", b"layer_bytes", "layers", b"layers", "platform", b"platform", "sends_all_layers", b"sends_all_layers", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PushImageRequest: _TypeAlias = PushImageRequest  # noqa: Y015
+
+@_typing.final
+class PushImageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAYERS_PRESENT_FIELD_NUMBER: _builtins.int
+    COPYING_TO_FIELD_NUMBER: _builtins.int
+    STORED_ON_FIELD_NUMBER: _builtins.int
+    layers_present: _builtins.int
+    """Asks for the archive, without so many of the lowest layers."""
+    @_builtins.property
+    def copying_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The hostnames of the nodes that get it from another one now."""
+
+    @_builtins.property
+    def stored_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In the last response: the hostnames of the nodes that have it."""
+
+    def __init__(
+        self,
+        *,
+        layers_present: _builtins.int | None = ...,
+        copying_to: _abc.Iterable[_builtins.str] | None = ...,
+        stored_on: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_layers_present", b"_layers_present", "layers_present", b"layers_present"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_layers_present", b"_layers_present", "copying_to", b"copying_to", "layers_present", b"layers_present", "stored_on", b"stored_on"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__layers_present: _TypeAlias = _typing.Literal["layers_present"]  # noqa: Y015
+    _WhichOneofArgType__layers_present: _TypeAlias = _typing.Literal["_layers_present", b"_layers_present"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__layers_present) -> _WhichOneofReturnType__layers_present | None: ...
+
+Global___PushImageResponse: _TypeAlias = PushImageResponse  # noqa: Y015
+
+@_typing.final
 class SwarmInfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -235,6 +235,16 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
                 _registered_method=True)
+        self.ListImages = channel.unary_unary(
+                '/swarmlet.v1.Control/ListImages',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesResponse.FromString,
+                _registered_method=True)
+        self.PushImage = channel.stream_stream(
+                '/swarmlet.v1.Control/PushImage',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageResponse.FromString,
+                _registered_method=True)
         self.ListVolumes = channel.unary_unary(
                 '/swarmlet.v1.Control/ListVolumes',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListVolumesRequest.SerializeToString,
@@ -615,6 +625,18 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListImages(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PushImage(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListVolumes(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -980,6 +1002,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListRoutes,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.SerializeToString,
+            ),
+            'ListImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListImages,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesResponse.SerializeToString,
+            ),
+            'PushImage': grpc.stream_stream_rpc_method_handler(
+                    servicer.PushImage,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageResponse.SerializeToString,
             ),
             'ListVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.ListVolumes,
@@ -2197,6 +2229,60 @@ class Control:
             '/swarmlet.v1.Control/ListRoutes',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ListImages',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListImagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PushImage(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.Control/PushImage',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PushImageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -85,6 +85,8 @@ class ControlStub:
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]
     ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
+    ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
+    PushImage: _grpc.StreamStreamMultiCallable[_control_pb2.PushImageRequest, _control_pb2.PushImageResponse]
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]
     ClaimVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]
@@ -157,6 +159,8 @@ class ControlAsyncStub(ControlStub):
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]  # type: ignore[assignment]
     ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
+    ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
+    PushImage: _aio.StreamStreamMultiCallable[_control_pb2.PushImageRequest, _control_pb2.PushImageResponse]  # type: ignore[assignment]
     ListVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]  # type: ignore[assignment]
     ClaimVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ClaimVolumeRequest, _control_pb2.ClaimVolumeResponse]  # type: ignore[assignment]
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ReleaseVolumeRequest, _control_pb2.ReleaseVolumeResponse]  # type: ignore[assignment]
@@ -466,6 +470,20 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRoutesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListRoutesResponse, _abc.Awaitable[_control_pb2.ListRoutesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListImages(
+        self,
+        request: _control_pb2.ListImagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListImagesResponse, _abc.Awaitable[_control_pb2.ListImagesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PushImage(
+        self,
+        request_iterator: _MaybeAsyncIterator[_control_pb2.PushImageRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.PushImageResponse], _abc.AsyncIterator[_control_pb2.PushImageResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListVolumes(

@@ -1287,6 +1287,7 @@ class NodeDescription(_message.Message):
     DATA_PATH_FIELD_NUMBER: _builtins.int
     LEASE_REQUESTS_FIELD_NUMBER: _builtins.int
     RELEASED_ADDRESSES_FIELD_NUMBER: _builtins.int
+    PUSHED_IMAGES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1317,6 +1318,10 @@ class NodeDescription(_message.Message):
     def released_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
         """Network and address of those in NodeShare.recalled that the node will never use again."""
 
+    @_builtins.property
+    def pushed_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the pushed images that its engine has."""
+
     def __init__(
         self,
         *,
@@ -1334,10 +1339,11 @@ class NodeDescription(_message.Message):
         data_path: Global___DataPath | None = ...,
         lease_requests: _abc.Iterable[Global___AddressLease] | None = ...,
         released_addresses: _abc.Iterable[Global___AddressLease] | None = ...,
+        pushed_images: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "pushed_images", b"pushed_images", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2884,6 +2890,103 @@ class Certificate(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
+
+@_typing.final
+class ImageVariant(_message.Message):
+    """---- pushed images -------------------------------------------------------
+
+    A pushed image for one platform.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLATFORM_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    platform: _builtins.str
+    """As in "linux/amd64"."""
+    digest: _builtins.str
+    """Of its configuration. Unlike its id, that is the same in both of Docker's image stores."""
+    size_bytes: _builtins.int
+    """Of its layers, not compressed."""
+    def __init__(
+        self,
+        *,
+        platform: _builtins.str = ...,
+        digest: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "platform", b"platform", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageVariant: _TypeAlias = ImageVariant  # noqa: Y015
+
+@_typing.final
+class PushedImageSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VARIANTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def variants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageVariant]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        variants: _abc.Iterable[Global___ImageVariant] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "variants", b"variants"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PushedImageSpec: _TypeAlias = PushedImageSpec  # noqa: Y015
+
+@_typing.final
+class PushedImage(_message.Message):
+    """An image that only the nodes' engines have; their descriptions say which. From feature level 4 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    UPDATED_AT_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    PUSHED_AT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    @_builtins.property
+    def version(self) -> Global___Version: ...
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def updated_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def spec(self) -> Global___PushedImageSpec: ...
+    @_builtins.property
+    def pushed_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        version: Global___Version | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        updated_at: _timestamp_pb2.Timestamp | None = ...,
+        spec: Global___PushedImageSpec | None = ...,
+        pushed_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "pushed_at", b"pushed_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "id", b"id", "pushed_at", b"pushed_at", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PushedImage: _TypeAlias = PushedImage  # noqa: Y015
 
 @_typing.final
 class VolumeClaimSpec(_message.Message):

@@ -737,6 +737,125 @@ class VolumeAnswer(_message.Message):
 Global___VolumeAnswer: _TypeAlias = VolumeAnswer  # noqa: Y015
 
 @_typing.final
+class ImageLayers(_message.Message):
+    """---- pushed images -------------------------------------------------------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIFF_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def diff_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The digests of the layers, not compressed; the lowest first."""
+
+    def __init__(
+        self,
+        *,
+        diff_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diff_ids", b"diff_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageLayers: _TypeAlias = ImageLayers  # noqa: Y015
+
+@_typing.final
+class ImageCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    INSPECT_FIELD_NUMBER: _builtins.int
+    EXPORT_FIELD_NUMBER: _builtins.int
+    RECEIVE_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    REJECT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    export: _builtins.bool
+    receive: _builtins.bool
+    """The archive comes as the call's input."""
+    remove: _builtins.bool
+    reject: _builtins.str
+    """Why the image will not come: the tasks that wait for it are rejected."""
+    @_builtins.property
+    def inspect(self) -> Global___ImageLayers: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        inspect: Global___ImageLayers | None = ...,
+        export: _builtins.bool = ...,
+        receive: _builtins.bool = ...,
+        remove: _builtins.bool = ...,
+        reject: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "name", b"name", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove", "reject"]  # noqa: Y015
+    _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
+
+Global___ImageCall: _TypeAlias = ImageCall  # noqa: Y015
+
+@_typing.final
+class ImageFacts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXISTS_FIELD_NUMBER: _builtins.int
+    LAYERS_PRESENT_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
+    layers_present: _builtins.int
+    """How many of the lowest layers an archive for this node may leave out."""
+    free_bytes: _builtins.int
+    """Of the disk that has the engine's images; absent if the node cannot see it."""
+    def __init__(
+        self,
+        *,
+        exists: _builtins.bool = ...,
+        layers_present: _builtins.int = ...,
+        free_bytes: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "exists", b"exists", "free_bytes", b"free_bytes", "layers_present", b"layers_present"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
+    _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
+
+Global___ImageFacts: _TypeAlias = ImageFacts  # noqa: Y015
+
+@_typing.final
+class ImageAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FACTS_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next part of a tar archive."""
+    is_done: _builtins.bool
+    @_builtins.property
+    def facts(self) -> Global___ImageFacts: ...
+    def __init__(
+        self,
+        *,
+        facts: Global___ImageFacts | None = ...,
+        data: _builtins.bytes = ...,
+        is_done: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "facts", b"facts", "is_done", b"is_done"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageAnswer: _TypeAlias = ImageAnswer  # noqa: Y015
+
+@_typing.final
 class ExecCall(_message.Message):
     """---- a manager's call to an agent ----------------------------------------"""
 
@@ -846,6 +965,7 @@ class AgentCall(_message.Message):
     PRUNE_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     USAGE_HISTORY_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     close: _builtins.bool
@@ -864,6 +984,8 @@ class AgentCall(_message.Message):
     def volume(self) -> Global___VolumeCall: ...
     @_builtins.property
     def usage_history(self) -> Global___UsageHistoryCall: ...
+    @_builtins.property
+    def image(self) -> Global___ImageCall: ...
     def __init__(
         self,
         *,
@@ -874,13 +996,14 @@ class AgentCall(_message.Message):
         prune: Global___PruneOptions | None = ...,
         volume: Global___VolumeCall | None = ...,
         usage_history: Global___UsageHistoryCall | None = ...,
+        image: Global___ImageCall | None = ...,
         close: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "exec", b"exec", "image", b"image", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "close", b"close", "disk_usage", b"disk_usage", "exec", b"exec", "id", b"id", "image", b"image", "prune", b"prune", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune", "volume", "usage_history"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["exec", "stats", "disk_usage", "prune", "volume", "usage_history", "image"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -898,6 +1021,7 @@ class AgentAnswer(_message.Message):
     PRUNED_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     USAGE_HISTORY_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     """In the first one."""
     refusal: _builtins.str
@@ -914,6 +1038,8 @@ class AgentAnswer(_message.Message):
     def volume(self) -> Global___VolumeAnswer: ...
     @_builtins.property
     def usage_history(self) -> Global___UsageSeries: ...
+    @_builtins.property
+    def image(self) -> Global___ImageAnswer: ...
     def __init__(
         self,
         *,
@@ -925,12 +1051,13 @@ class AgentAnswer(_message.Message):
         pruned: Global___NodePruned | None = ...,
         volume: Global___VolumeAnswer | None = ...,
         usage_history: Global___UsageSeries | None = ...,
+        image: Global___ImageAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "disk_usage", b"disk_usage", "exec", b"exec", "image", b"image", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "call_id", b"call_id", "disk_usage", b"disk_usage", "exec", b"exec", "image", b"image", "pruned", b"pruned", "refusal", b"refusal", "stats", b"stats", "usage_history", b"usage_history", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned", "volume", "usage_history"]  # noqa: Y015
+    _WhichOneofReturnType_answer: _TypeAlias = _typing.Literal["refusal", "exec", "stats", "disk_usage", "pruned", "volume", "usage_history", "image"]  # noqa: Y015
     _WhichOneofArgType_answer: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_answer) -> _WhichOneofReturnType_answer | None: ...
 

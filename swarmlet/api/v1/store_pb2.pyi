@@ -53,6 +53,7 @@ class StoreObject(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     VOLUME_CLAIM_FIELD_NUMBER: _builtins.int
     FOLLOWED_TAG_FIELD_NUMBER: _builtins.int
+    PUSHED_IMAGE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> _objects_pb2.Cluster: ...
     @_builtins.property
@@ -73,6 +74,8 @@ class StoreObject(_message.Message):
     def volume_claim(self) -> _objects_pb2.VolumeClaim: ...
     @_builtins.property
     def followed_tag(self) -> _objects_pb2.FollowedTag: ...
+    @_builtins.property
+    def pushed_image(self) -> _objects_pb2.PushedImage: ...
     def __init__(
         self,
         *,
@@ -86,12 +89,13 @@ class StoreObject(_message.Message):
         certificate: _objects_pb2.Certificate | None = ...,
         volume_claim: _objects_pb2.VolumeClaim | None = ...,
         followed_tag: _objects_pb2.FollowedTag | None = ...,
+        pushed_image: _objects_pb2.PushedImage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim", "followed_tag"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim", "followed_tag", "pushed_image"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

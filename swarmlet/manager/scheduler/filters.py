@@ -22,6 +22,7 @@ from swarmlet.api.features import (
     SECRET_VARIABLES_LEVEL,
 )
 from swarmlet.api.project_files import has_project_files
+from swarmlet.api.pushed_images import is_pushed, stores_images
 from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.api.secret_variables import has_secret_variables
 from swarmlet.api.taskstate import BACKUP_SERVICE
@@ -192,6 +193,15 @@ def _version(task: pb.Task) -> Check | None:
     return check if levels else None
 
 
+def _pushed_image(task: pb.Task) -> Check | None:
+    """The node has an engine, and a version that gets pushed images."""
+
+    def check(account: NodeInfo) -> Collection[str]:
+        return () if stores_images(account.node) else ["no Docker Engine, or an older Swarmlet"]
+
+    return check if is_pushed(task.spec.container_spec.image) else None
+
+
 def _current_volumes(task: pb.Task) -> Check | None:
     """The node's copy of none of the task's volumes is superseded."""
     names = {mount.source for mount in local_mounts(task.spec)}
@@ -262,6 +272,7 @@ FILTERS = (
     Filter("constraints", "scheduling constraints not satisfied on {}", _constraints),
     Filter("platform", "unsupported platform on {}", _platform),
     Filter("version", "Swarmlet is too old on {}", _version),
+    Filter("pushed_image", "no pushed images on {}", _pushed_image),
     Filter("superseded", "superseded copy of a volume on {}", _current_volumes),
     # What depends on other tasks comes last: a node that could never run the task is reported as such.
     Filter("resources", "insufficient resources on {}", _resources),

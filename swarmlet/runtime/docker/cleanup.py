@@ -3,6 +3,7 @@
 Only images that this node has pulled for a task are removed. An image stays while a container uses it, if
 somebody has tagged it, and if a service that has a task here needs it for a restart or a rollback.
 Containers of ended tasks give way only if the disk is still too full without all other images.
+The leader decides on pushed images, since it knows where their other copies are.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.disks import thresholds, used_percent
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.pushed_images import is_pushed
 from swarmlet.registry.reference import with_tag
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
@@ -122,7 +124,7 @@ class ImageCleanup:
             self._records.used(image_id)
         else:
             self._records.used_by(task.service_id, image_id, rollback_id)
-        if image_id != before:
+        if image_id != before and not is_pushed(image):
             tags = self._records.pulled.setdefault(image_id, [])
             if "@" not in image and with_tag(image) not in tags:
                 tags.append(with_tag(image))

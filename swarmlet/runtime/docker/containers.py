@@ -27,6 +27,7 @@ from swarmlet.runtime.docker.info import Confinement, confinement_of
 from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks import EngineNetworks
+from swarmlet.runtime.docker.pushed_images import PushedImages
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.task_files import TaskFiles
@@ -103,6 +104,7 @@ class Containers:
         self.images = Images(self.engine)
         self.disk = EngineDisk(self._described)
         self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)
+        self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)
         self._containers: dict[str, Container] = {}
         self._info: Mapping[str, Any] | None = None

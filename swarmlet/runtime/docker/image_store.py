@@ -27,10 +27,15 @@ class _Containerd(NamedTuple):
     root: str
 
 
+def uses_containerd(info: Mapping[str, Any]) -> bool:
+    """Whether the engine with this description has containerd's image store."""
+    return _SNAPSHOTTER in (info.get("DriverStatus") or ())
+
+
 def image_directory(info: Mapping[str, Any]) -> str:
     """`info` is the engine's description. Its data directory, unless containerd's is known to have them."""
     data_root = str(info.get("DockerRootDir", ""))
-    if _SNAPSHOTTER not in (info.get("DriverStatus") or ()):
+    if not uses_containerd(info):
         return data_root
     # A host may run several, such as that of Kubernetes. Before API 1.46, engines do not name theirs.
     named = (info.get("Containerd") or {}).get("Address")

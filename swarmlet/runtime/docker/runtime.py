@@ -23,6 +23,7 @@ from docker import APIClient
 
 from swarmlet.api import networks, pb
 from swarmlet.api.engineoptions import newer_options
+from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.api.volumes import volume_names
 from swarmlet.runtime.base import (
@@ -107,6 +108,10 @@ class DockerRuntime(Containers):
         """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
         self._background.begin(self.inventory.follow(changed, self._transfers.remove_leftovers))
 
+    def follow_images(self, changed: Callable[[], None]) -> None:
+        """From now on `describe` lists the engine's pushed images; `changed` is called when they differ."""
+        self._background.begin(self.pushed_images.follow(changed))
+
     def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
         """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
         self.cleanup.load(records)
@@ -134,6 +139,7 @@ class DockerRuntime(Containers):
                 generic_resources=reported_by_engine(info.get("GenericResources") or ()),
             ),
             volumes=await self.inventory.current(),
+            pushed_images=await self.pushed_images.names(),
             disk=self.disk.reported,
             engine=pb.EngineDescription(
                 engine_version=info["ServerVersion"],
@@ -194,8 +200,13 @@ class DockerRuntime(Containers):
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
         return self._transfers.answer(call, inputs)
 
+    def image_call(
+        self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        return self.pushed_images.answer(call, inputs)
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        return await docker_usage.prune(self.engine, options)
+        return await docker_usage.prune(self.engine, options, self.pushed_images.protected)
 
     async def close(self) -> None:
         await self.recovery.close()
@@ -444,14 +455,15 @@ class DockerController(Controller):
         if api_version < (1, 42):
             config = with_older_binds(config)
         pull_auth = self._task.spec.container_spec.pull_auth
-        pull = partial(self._runtime.images.provide, config["Image"], pull_auth, self._progress)
+        images = self._runtime.pushed_images if is_pushed(config["Image"]) else self._runtime.images
+        pull = partial(images.provide, config["Image"], pull_auth, self._progress)
         await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
             return await self._act(self._created(config))
         except EngineRefused as error:
             if not lacks_image(error):
                 raise
-        await self._runtime.images.replace(config["Image"], pull_auth, self._progress)
+        await images.replace(config["Image"], pull_auth, self._progress)
         return await self._act(self._created(config))
 
     async def _created(self, config: Json) -> Container:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from docker import APIClient
@@ -130,7 +131,9 @@ def _cache(record: Json) -> pb.DiskUsageItem:
     return item
 
 
-async def prune(engine: Engine, options: pb.PruneOptions) -> pb.NodePruned:
+async def prune(
+    engine: Engine, options: pb.PruneOptions, protect_images: Callable[[], AbstractAsyncContextManager[None]]
+) -> pb.NodePruned:
     """Removes stopped containers without a task, then images and volumes.
 
     Containers of tasks stay, with their logs, until the swarm removes the task.
@@ -145,7 +148,8 @@ async def prune(engine: Engine, options: pb.PruneOptions) -> pb.NodePruned:
         await _prune_volumes(engine, options, pruned)
     dangling = ["false" if options.all_images else "true"]
     filters: Any = {"dangling": dangling, **by_label, **by_age}
-    images = await engine.call_long(APIClient.prune_images, filters)
+    async with protect_images() if options.all_images else nullcontext():
+        images = await engine.call_long(APIClient.prune_images, filters)
     for image in images.get("ImagesDeleted") or ():
         pruned.images.extend(f"{what.lower()}: {name}" for what, name in image.items())
     # What was cached while images were built has no labels, and its age is given as a duration.

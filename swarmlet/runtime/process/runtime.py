@@ -161,6 +161,11 @@ class ProcessRuntime:
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
         raise FailedPrecondition("its tasks are processes, which have no volumes")
 
+    def image_call(
+        self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        raise FailedPrecondition("its tasks are processes, which have no images")
+
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         """Removes nothing: everything stored here belongs to a task."""
         return pb.NodePruned()

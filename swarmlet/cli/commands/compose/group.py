@@ -32,9 +32,11 @@ def compose(**_: Any) -> None:
 
 
 @compose.command("up", usage="[OPTIONS] [SERVICE...]")
+@BoolFlag.option("--build", hidden=True)
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
 @dry_run_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the project")
+@BoolFlag.option("--no-build", help="Push the local images as they are, without building them")
 @click.option(
     "--pull",
     type=Flag("string", Choice("pull policy", "always", "missing", "never")),
@@ -49,12 +51,14 @@ def compose(**_: Any) -> None:
 def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Deploy the project as a stack, with the meaning that Docker Compose gives its files
 
-    Sends the files that services mount, and keeps their data in pinned volumes. Waits until all
-    services run, unless --detach is given, and fails when one does not.
+    Builds images and pushes them to the nodes, sends the files that services mount, and keeps their
+    data in pinned volumes. Waits until all services run, unless --detach is given, and fails when one does not.
     """
     from swarmlet.cli.commands.compose.up import deploy_project
 
     check_dry_run_flags(given)
+    if given["build"] and given["no_build"]:
+        raise CliError("--build and --no-build are incompatible")
     deploy_project(options, project.read(args), given)
 
 

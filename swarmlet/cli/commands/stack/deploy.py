@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
+from swarmlet.cli.build import build_images
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import show_preview
@@ -28,6 +29,7 @@ RESOLUTIONS = ("always", "changed", "never")
 
 def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None:
     """`given` are the command's flags. Raises SwarmletError, and CliError for services that do not run."""
+    built = build_images(client, stack, given) if stack.builds else set()
     cluster = cluster_of(client)
     state = result_of(read_state(cluster, stack))
     unwanted = state.services.keys() - {spec.name for spec in stack.services.values()} - stack.inactive
@@ -35,7 +37,8 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
     by_resolution: dict[str, list[pb.ServiceSpec]] = {}
     for change in plan.services:
         when = stack.resolutions.get(change.spec.name, given["resolve_image"])
-        by_resolution.setdefault(when, []).append(change.spec)
+        if change.spec.name not in built:
+            by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
         put_images(client, specs, state.services, {**given, "resolve_image": when})
     if given["dry_run"]:

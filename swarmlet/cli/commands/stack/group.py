@@ -63,6 +63,7 @@ def stack() -> None:
 
 
 @stack.command("deploy", aliases=("up",), usage="[OPTIONS] STACK", completes=_complete, help=DEPLOY_HELP)
+@BoolFlag.option("--build", help='Build the images of services that have "build", and push them to the nodes')
 @_FILES
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
 @dry_run_flags
@@ -100,7 +101,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         is_file = name.endswith((".yml", ".yaml"))
         hint = f'. Did you mean "swarmlet stack deploy -c {name} STACK"?' if is_file else ""
         raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
-    project = read(*_sources(files), read_file)
+    project = read(*_sources(files), read_file, with_builds=given["build"])
     try:
         desired = convert(project, name)
         validate(project, desired)

@@ -26,6 +26,7 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
 from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.cli.images import list_images, lost_images
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision import enroll
 from swarmlet.cli.provision.host import Host, Refused
@@ -63,7 +64,9 @@ def recover(
     client = options.connect()
     if recovery.holds_tasks:
         _join(options, hosts, recovery, settings)
-    missing = _restore_volumes(client, recovery, settings.at)
+    missing = lost_images(list_images(client))
+    warn(missing, "WARNING: ")
+    missing += _restore_volumes(client, recovery, settings.at)
     if recovery.holds_tasks:
         _start_services(client, recovery)
     missing += _wait_for_services(client, settings.wait_timeout_seconds)
@@ -205,15 +208,17 @@ def _start_services(client: Client, recovery: pb.Recovery) -> None:
 
 
 def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
-    """Waits for all services but those that lack a volume. Returns those that do not run, with the reason."""
+    """Waits for all services that have their volumes and images. Returns those that do not run, and why."""
     click.echo("Waiting for the services to start", err=True)
     lost = {claim.spec.name for claim in _lost_claims(client)}
+    without_image = {name for each in list_images(client) if not each.hostnames for name in each.services}
     deadline = time.monotonic() + timeout_seconds
     while True:
         stalled = _not_running(client)
         is_hopeless = all(
             task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
-            for task in stalled.values()
+            for name, task in stalled.items()
+            if name not in without_image
         )
         if is_hopeless or time.monotonic() > deadline:
             return [

@@ -153,8 +153,23 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         host.install(kernel_settings=not given["no_kernel_settings"])
         enroll.restore_state(options, host, first, state)
         select(enroll.adopt_manager(options, host, given["context"]))
+        client = enroll.connect(options, host)
         click.echo(f"{_FORMER_NODES}.")
     click.echo('To add hosts through ssh, run "swarmlet node add [--role manager] USER@HOST...".')
+    _name_pushed_images(client)
+
+
+def _name_pushed_images(client: Client) -> None:
+    from swarmlet.api.pushed_images import PUSH_AGAIN
+    from swarmlet.cli.images import list_images
+
+    for each in list_images(client):
+        if each.services:
+            click.echo(
+                f"WARNING: image {each.image.spec.name} of {', '.join(each.services)} is not in the backup. "
+                f"Unless this host or one that joins has it, {PUSH_AGAIN}",
+                err=True,
+            )
 
 
 def _open_backup(

@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.registry import credentials
 from swarmlet.runtime.base import LogRecord
-from swarmlet.runtime.docker.api.client import Client, pull_image
+from swarmlet.runtime.docker.api.client import Client, pull_image, raise_for_message
 from swarmlet.runtime.docker.api.connection import (
     CONNECT_TIMEOUT_SECONDS,
     Connection,
@@ -48,6 +48,7 @@ LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
 _REASON_BYTES_MAX = 4096
+_CHUNK_BYTES = 256 << 10
 
 Json = Mapping[str, Any]
 P = ParamSpec("P")
@@ -154,6 +155,21 @@ class Engine:
             self._pulls, LONG_CALL_TIMEOUT_SECONDS, lambda api: pull_image(api, image, config, progressed)
         )
 
+    async def save(self, image: str) -> AsyncGenerator[bytes, None]:
+        """Yields the image's archive, as `docker save` writes it."""
+        async with self._stream("/images/get", {"names": image}) as response:
+            async for chunk in response.content.iter_chunked(_CHUNK_BYTES):
+                yield chunk
+
+    async def load(self, archive: AsyncIterator[bytes]) -> list[str]:
+        """Loads an archive of images, and returns the lines of the engine's output."""
+        lines = []
+        async with self._stream("/images/load", {"quiet": 1}, archive) as response:
+            async for message in documents(response):
+                raise_for_message(message)
+                lines.append(message.get("stream", "").strip())
+        return lines
+
     async def logs(
         self, container: str, options: pb.LogOptions, *, tty: bool
     ) -> AsyncGenerator[LogRecord, None]:
@@ -232,12 +248,12 @@ class Engine:
 
     @asynccontextmanager
     async def _stream(
-        self, path: str, parameters: Mapping[str, str | int]
+        self, path: str, parameters: Mapping[str, str | int], body: AsyncIterator[bytes] | None = None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Yields a response that may last, and so must not take a thread."""
         target = f"/v{written(await self.version())}{path}?{urlencode(parameters)}"
         try:
-            async with self._streams.request("GET", target) as response:
+            async with self._streams.request("POST" if body else "GET", target, data=body) as response:
                 if not response.ok:
                     raise EngineRefused(
                         response.status, message_of(await response.read()) or str(response.reason)

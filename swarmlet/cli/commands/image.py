@@ -1,0 +1,76 @@
+"""`swarmlet image`: pushes local images to the nodes' engines, and lists where they are."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from swarmlet.cli.framework.command import BoolFlag, Group
+from swarmlet.cli.framework.flags import format_flag
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.formatting import write_rows
+from swarmlet.cli.requests import warn
+from swarmlet.cli.values import format_size, human_duration
+
+_HEADERS = {
+    "Name": "IMAGE",
+    "Platforms": "PLATFORMS",
+    "Size": "SIZE",
+    "PushedSince": "PUSHED",
+    "Nodes": "NODES",
+    "Services": "SERVICES",
+}
+
+
+@click.group("image", cls=Group)
+def image() -> None:
+    """Manage images that need no registry"""
+
+
+@image.command("push", usage="[OPTIONS] NAME[:TAG]")
+@BoolFlag.option("-q", "--quiet", help="Only display the image's name in the swarm")
+@click.pass_obj
+def push(options: GlobalOptions, args: tuple[str, ...], quiet: bool) -> None:
+    """Send an image of your own Docker to the swarm's nodes
+
+    Sends only the layers that they lack, and ends once three nodes have the image, or all if there are
+    fewer. The last line is the name that services use for it; it changes with the image's content.
+    """
+    from swarmlet.cli.image_push import push_local
+    from swarmlet.cli.output.screen import display_for
+
+    click.echo(push_local(options.connect(), args[0], display_for(quiet=quiet)).name)
+
+
+@image.command("ls")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display names")
+@click.pass_obj
+def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
+    """List pushed images, and the nodes that have them
+
+    An image without services is kept for a rollback, or was pushed recently.
+    """
+    from swarmlet.cli.images import list_images, lost_images
+
+    listed = list_images(options.connect())
+    if quiet:
+        write_rows([{"ID": each.image.spec.name} for each in listed], _HEADERS, quiet=True)
+        return
+    rows = []
+    for each in sorted(listed, key=lambda each: -each.image.pushed_at.ToNanoseconds()):
+        variants, age = each.image.spec.variants, time.time() - each.image.pushed_at.seconds
+        rows.append(
+            {
+                "Name": each.image.spec.name,
+                "Platforms": ", ".join(variant.platform for variant in variants),
+                "Digests": ", ".join(variant.digest for variant in variants),
+                "Size": format_size(max(variant.size_bytes for variant in variants), 3) if variants else "",
+                "PushedSince": f"{human_duration(age)} ago" if variants else "",
+                "Nodes": ", ".join(each.hostnames),
+                "Services": ", ".join(each.services),
+            }
+        )
+    write_rows(rows, _HEADERS, template=template)
+    warn(lost_images(listed), "Warning: ")

@@ -1,0 +1,61 @@
+"""Translates a service's `build` section into the arguments of `docker build`. Pure."""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+_TEXTS: Final = {"target": "target", "network": "network", "shm_size": "shm-size", "isolation": "isolation"}
+_LISTS: Final = {
+    "tags": "tag",
+    "cache_from": "cache-from",
+    "cache_to": "cache-to",
+    "extra_hosts": "add-host",
+    "entitlements": "allow",
+}
+_MAPPINGS: Final = {"labels": "label", "additional_contexts": "build-context"}
+_SWITCHES: Final = {"no_cache": "--no-cache", "pull": "--pull", "privileged": "--allow=security.insecure"}
+SERVICE_CONTEXT: Final = "service:"
+"""Begins an additional context that is the image of another service."""
+
+
+def build_arguments(build: Mapping[str, Any], image: str, platform: str) -> list[str]:
+    """What follows `docker build`. An inline Dockerfile is read from standard input.
+
+    `provenance` and `sbom` are left out: attestations are stored in registries, not in engines.
+    """
+    return [f"--tag={image}", f"--platform={platform}", *_flags(build), "--", build["context"]]
+
+
+def _flags(build: Mapping[str, Any]) -> Iterator[str]:
+    if "dockerfile_inline" in build:
+        yield "--file=-"
+    elif dockerfile := build.get("dockerfile"):
+        is_local = os.path.isabs(build["context"])  # noqa: PTH117
+        yield f"--file={os.path.join(build['context'], dockerfile) if is_local else dockerfile}"  # noqa: PTH118
+    yield from (f"--{flag}={build[key]}" for key, flag in _TEXTS.items() if build.get(key))
+    yield from (f"--{flag}={each}" for key, flag in _LISTS.items() for each in build.get(key, ()))
+    for key, flag in {"args": "build-arg", **_MAPPINGS}.items():
+        yield from (f"--{flag}={name}={value}" for name, value in build.get(key, {}).items())
+    yield from (flag for key, flag in _SWITCHES.items() if build.get(key))
+    yield from (
+        f"--ssh={name}={path}" if path else f"--ssh={name}" for name, path in build.get("ssh", {}).items()
+    )
+    for name, limit in build.get("ulimits", {}).items():
+        yield (
+            f"--ulimit={name}={limit['soft']}:{limit['hard']}"
+            if isinstance(limit, Mapping)
+            else f"--ulimit={name}={limit}"
+        )
+    for secret in build.get("secrets", ()):
+        source = f"src={secret['file']}" if "file" in secret else f"env={secret['environment']}"
+        yield "--secret=" + _csv(f"id={secret.get('target') or secret['source']}", source)
+
+
+def _csv(*fields: str) -> str:
+    line = io.StringIO()
+    csv.writer(line, lineterminator="").writerow(fields)
+    return line.getvalue()

@@ -1,0 +1,219 @@
+"""Pushed images reach three nodes and those that need them, and go when nothing names them."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.api.features import PUSHED_IMAGES_LEVEL
+from swarmlet.api.pushed_images import pushed_name
+from swarmlet.control.resources import pushed_images
+from swarmlet.control.resources.pushed_images import ImageTransfers, holders_of
+from swarmlet.manager import image_replicator
+from swarmlet.manager.image_replicator import ImageReplicator
+from tests.builders import NOW, a_cluster, a_node, a_service, a_task
+from tests.unit.control.fakes import a_spec, created, make_desk
+
+AMD64 = "linux/amd64"
+
+
+def an_engine(name, architecture="x86_64"):
+    node = a_node(name, id=name)
+    node.description.engine.runtime, node.description.feature_level = "docker", PUSHED_IMAGES_LEVEL
+    node.description.platform.CopyFrom(pb.Platform(os="linux", architecture=architecture))
+    return node
+
+
+def a_push(version):
+    variants = [pb.ImageVariant(platform=AMD64, digest=f"sha256:{version}", size_bytes=1000)]
+    spec = pb.PushedImageSpec(name=pushed_name("shop", variants), variants=variants)
+    layers = pb.ImageLayers(diff_ids=["base", str(version)])
+    return pb.PushImageRequest(spec=spec, platform=AMD64, layers=layers, layer_bytes=[990, 10])
+
+
+class Swarm:
+    """Nodes a to d, and one of another platform. A node with any image has the lowest layer."""
+
+    def __init__(self, level=PUSHED_IMAGES_LEVEL):
+        nodes = [an_engine("arm", "aarch64"), *map(an_engine, "abcd")]
+        self.desk = make_desk(a_cluster(feature_level=level), *nodes)
+        self.store, self.view = self.desk.store, self.desk.store.view
+        self.now = NOW
+        self.transfers = ImageTransfers(self.store, self, lambda: self.now)
+        self.received, self.broken, self.full = [], set(), set()
+
+    async def call(self, node_id, request, inputs=None, *, seconds):
+        call, images = request.image, self.view.nodes.get(node_id).description.pushed_images
+        operation = call.WhichOneof("operation")
+        if (node_id, operation) in self.broken:
+            raise Unavailable("it was disconnected")
+        if operation == "inspect":
+            free_bytes = 10 if node_id in self.full else 10**6
+            facts = pb.ImageFacts(
+                exists=call.name in images, layers_present=min(1, len(images)), free_bytes=free_bytes
+            )
+            yield pb.AgentAnswer(image=pb.ImageAnswer(facts=facts))
+        elif operation == "export":
+            yield pb.AgentAnswer(image=pb.ImageAnswer(data=f"from {node_id}".encode()))
+        elif operation == "receive":
+            data = b""
+            while not (message := await anext(inputs)).stdin_closed:
+                data += message.stdin
+            self.received.append((node_id, data))
+            await self.edit(node_id, lambda node: node.description.pushed_images.append(call.name))
+        elif operation == "remove":
+            await self.edit(node_id, lambda node: node.description.pushed_images.remove(call.name))
+        else:
+            await self.edit(node_id, lambda node: node.spec.labels.update(rejected=call.reject))
+        yield pb.AgentAnswer(image=pb.ImageAnswer(is_done=True))
+
+    async def push(self, version, *, first=None, breaks=False):
+        async def requests():
+            yield first or a_push(version)
+            for part in (b"up", b"lo", b"ad"):
+                yield pb.PushImageRequest(data=part)
+            if breaks:
+                raise Unavailable("the client is gone")
+
+        self.received.clear()
+        return [response async for response in self.transfers.push(requests())]
+
+    async def edit(self, node_id, change):
+        def write(tx):
+            with tx.edit(tx.get(pb.Node, node_id)) as changed:
+                change(changed)
+
+        await self.store.update(write)
+
+    async def assign(self, version, node_id):
+        service = a_service()
+        task = a_task(service, 1)
+        task.node_id, task.status.state = node_id, pb.TASK_STATE_PREPARING
+        task.spec.container_spec.image = a_push(version).spec.name
+        await self.store.update(lambda tx: tx.create(task))
+
+    def holders(self, version):
+        return "".join(sorted(node.id for node in holders_of(self.view, a_push(version).spec.name)))
+
+    async def until(self, is_so):
+        """Runs the controller meanwhile."""
+        running = asyncio.create_task(ImageReplicator(self.store, self.transfers, lambda: self.now).run())
+        try:
+            with self.store.watching(lambda change: True) as watcher:
+                async with asyncio.timeout(30):
+                    while not is_so():
+                        await watcher.next()
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.fixture
+async def swarm(monkeypatch):
+    for name in ("CLEANUP_SECONDS", "CHECK_SECONDS", "PAUSE_SECONDS"):
+        monkeypatch.setattr(image_replicator, name, 0.005)
+    return Swarm()
+
+
+async def test_one_upload_reaches_three_nodes_of_its_platform_and_the_next_leaves_out_their_layers(swarm):
+    first, second, again = [await swarm.push(version) for version in (1, 2, 2)]
+
+    assert [first[0].layers_present, second[0].layers_present] == [0, 1]
+    assert again == [pb.PushImageResponse(stored_on=["a", "b", "c"])]
+    assert (swarm.holders(1), swarm.holders(2)) == ("abc", "abc")
+
+
+async def test_a_node_that_fails_during_the_upload_is_replaced_by_a_copy_between_nodes(swarm):
+    swarm.broken.add(("a", "receive"))
+
+    *_, last = await swarm.push(1)
+
+    assert last.stored_on == ["b", "c", "d"]
+    assert sorted(swarm.received) == [("b", b"upload"), ("c", b"upload"), ("d", b"from b")]
+
+
+async def test_a_push_fails_if_too_few_nodes_have_room(swarm):
+    swarm.full |= {"a", "b"}
+
+    with pytest.raises(
+        FailedPrecondition, match="must be on 3 nodes, but is on 2: node a: its disk is too full"
+    ):
+        await swarm.push(1)
+
+
+async def test_an_upload_that_breaks_leaves_nothing(swarm):
+    with pytest.raises(Unavailable):
+        await swarm.push(1, breaks=True)
+
+    assert (swarm.received, list(swarm.view.pushed_images), swarm.transfers.pushing) == ([], [], {})
+
+
+async def test_a_push_is_refused_with_a_wrong_name_beyond_the_limit_and_beside_old_managers(
+    swarm, monkeypatch
+):
+    forged = a_push(1)
+    forged.spec.name = a_push(2).spec.name
+    monkeypatch.setattr(pushed_images, "IMAGES_MAX", 1)
+    await swarm.push(1)
+
+    with pytest.raises(InvalidArgument, match="invalid name"):
+        await swarm.push(1, first=forged)
+    with pytest.raises(FailedPrecondition, match="has 1 pushed images already"):
+        await swarm.push(2)
+    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
+        await Swarm(level=3).push(1)
+
+
+async def test_the_copy_of_a_lost_node_is_replaced_from_a_node_that_answers(swarm):
+    await swarm.push(1)
+    swarm.broken.add(("b", "export"))
+
+    await swarm.edit("a", lambda node: setattr(node.status, "state", pb.NODE_STATE_DOWN))
+
+    await swarm.until(lambda: swarm.holders(1) == "bcd")
+    assert swarm.received[-1] == ("d", b"from c")
+
+
+async def test_a_task_gets_its_image_or_the_reason_why_not(swarm):
+    await swarm.push(1)
+
+    await swarm.assign(1, "d")
+    await swarm.assign(1, "arm")
+
+    await swarm.until(lambda: swarm.holders(1) == "abcd" and swarm.view.nodes.get("arm").spec.labels)
+    assert (
+        "no linux/arm64 node that is up has it; push it again"
+        in swarm.view.nodes.get("arm").spec.labels["rejected"]
+    )
+
+
+async def test_cleanup_keeps_the_images_of_stored_revisions_and_the_newest_for_a_week(swarm):
+    for version in range(13):
+        swarm.now += timedelta(minutes=1)
+        await swarm.push(version)
+    service = await created(swarm.desk, a_spec(image=a_push(0).spec.name))
+    for version in range(1, 12):
+        current, spec = swarm.view.services.get(service.id), a_spec(image=a_push(version).spec.name)
+        request = pb.UpdateServiceRequest(service_id=service.id, version=current.version.index, spec=spec)
+        await swarm.desk.control.update_service(request)
+
+    swarm.now += timedelta(hours=2)
+    await swarm.until(lambda: not swarm.holders(0) and not swarm.holders(1))
+    assert [swarm.holders(version) for version in range(2, 13)] == ["abc"] * 11
+
+    swarm.now += timedelta(days=7)
+    await swarm.until(lambda: not swarm.holders(12))
+    assert len(swarm.view.pushed_images) == 10
+
+
+async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):
+    for version in (1, 2):
+        await swarm.push(version)
+    await swarm.transfers.copy(a_push(2).spec.name, "d")
+
+    await swarm.edit("a", lambda node: node.description.disk.CopyFrom(pb.Disk(size_bytes=100, free_bytes=5)))
+
+    await swarm.until(lambda: swarm.holders(2) == "bcd")
+    assert swarm.holders(1) == "abc"
