@@ -129,7 +129,6 @@ def _use_built(service: pb.ServiceSpec, specs: Mapping[str, pb.PushedImageSpec])
             step.image = specs[with_tag(step.image)].name
     if (spec := specs.get(with_tag(service.labels[IMAGE_LABEL]))) is None:
         return False
-    # So an exported file names an image that the swarm has.
-    service.labels[IMAGE_LABEL] = spec.name
+    # The label stays, so that a deployment without a build keeps this image.
     pinned_push(spec).put_into(service.task_template)
     return True

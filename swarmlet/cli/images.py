@@ -191,8 +191,8 @@ def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) ->
 
 
 def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
-    """Whether `before` is the same image with a digest, which the registry did not return now."""
-    return bool(found.reason) and f"{before.name}@".startswith(f"{found.name}@")
+    """Whether `before` is the same image, pushed or with a digest, which the registry did not return now."""
+    return bool(found.reason) and (is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@"))
 
 
 def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None:
