@@ -1,7 +1,7 @@
 """From a laptop with only `swarmlet`, `docker` and `ssh` to running services, without a registry.
 
-The swarm's engines are of all kinds: containerd's image store, the classic one, and Engine 20.10. One lab; the
-tests run in order, and only with `-m slow`.
+The swarm's engines are of all kinds: containerd's image store, the classic one, and Engine 20.10. One lab;
+the tests run in order, and only with `-m slow`.
 """
 
 import asyncio
@@ -76,6 +76,40 @@ echo "$version $(cat /etc/shop.conf)"
     "database/Dockerfile": 'FROM scratch\nADD postgres.tar /\nUSER 70:70\nCMD ["/start"]\n',
 }
 
+STACK = """
+services:
+  app:
+    image: built-app
+    command: [sleep, "3600"]
+    init: true
+    build:
+      args: {TEXT: "a b,c=d"}
+      target: wanted
+      secrets: [token]
+      additional_contexts: {other: "service:part"}
+      labels: {tier: web}
+      network: none
+      shm_size: 8m
+      ulimits: {nofile: {soft: 1000, hard: 2000}}
+      extra_hosts: ["db:192.0.2.1"]
+      dockerfile_inline: |
+        FROM base AS wanted
+        ARG TEXT
+        COPY --from=other /part /
+        RUN --mount=type=secret,id=token echo "$$TEXT $$(cat /run/secrets/token) $$(cat /part)" >/result
+        FROM base
+        RUN false
+  part:
+    deploy: {replicas: 0}
+    image: built-part
+    build:
+      dockerfile_inline: |
+        FROM base
+        RUN echo part >/part
+secrets:
+  token: {file: token}
+"""
+
 
 class Site:
     def __init__(self, commands, laptop):
@@ -95,7 +129,6 @@ class Site:
             check=False,
         )
         output = done.stdout.decode()
-        print("$", *words, f"\n{output}")
         assert (done.returncode != 0) == fails, output
         assert "Traceback" not in output
         return output
@@ -130,8 +163,8 @@ class Site:
     def routes(self, nodes):
         return [f"https://shop.test@{self.lab.layout.node(node).address}/" for node in nodes]
 
-    def versions(self):
-        return self.commands.swarmlet("service", "ls", "-q") and self.commands.swarmlet(
+    def specs(self):
+        return self.commands.swarmlet(
             "service", "inspect", "-f", "{{.Spec}}", *self.commands.swarmlet("service", "ls", "-q").split()
         )
 
@@ -252,7 +285,6 @@ def test_no_engine_keeps_an_image_whose_archive(site, fault, monkeypatch):
         image_push.push_local(client, "faulty", Display())
     monkeypatch.undo()
 
-    print(refusal.value)
     assert fault == "loses its connection" or all(f"node {node}: " in str(refusal.value) for node in SERVERS)
     assert "faulty" not in site.commands.swarmlet("image", "ls")
     assert [site.on(node, "docker images -q swarmlet.invalid/faulty") for node in SERVERS] == ["", "", ""]
@@ -289,6 +321,22 @@ def test_a_full_disk_is_named(site):
     assert site.holders(site.push("large")[0]) == set(SERVERS)
 
 
+def test_a_stack_is_built_with_all_of_its_build_section_and_keeps_the_image_without_a_build(site):
+    (site.project / "token").write_text("hidden")
+    (site.project / "stack.yml").write_text(STACK)
+    deploy = ("swarmlet", "stack", "deploy", "-c", "stack.yml", "built")
+
+    assert "swarmlet.invalid/built-app:" in site.run(*deploy, "--build", "--dry-run")
+    assert "built" not in site.commands.swarmlet("image", "ls")
+    site.run(*deploy, "--build")
+
+    assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/result") == "a b,c=d hidden part\n"
+    before = site.specs()
+    assert re.search("built_app.* keeps? ", site.run(*deploy))
+    assert site.specs() == before
+    site.run("swarmlet", "stack", "rm", "built")
+
+
 def test_a_project_goes_live_by_one_command(site):
     traefik.use_as_router(site.commands)
     for path, text in PROJECT.items():
@@ -313,14 +361,14 @@ def query(site, statement):
 
 
 def test_an_unchanged_build_changes_nothing(site):
-    before = site.versions()
+    before = site.specs()
 
     assert sent_bytes(site.run("swarmlet", "compose", "up")) == 0
-    assert site.versions() == before
+    assert site.specs() == before
 
 
 def test_a_build_that_fails_changes_nothing(site):
-    before, images = site.versions(), site.commands.swarmlet("image", "ls", "-q")
+    before, images = site.specs(), site.commands.swarmlet("image", "ls", "-q")
     (site.project / "Dockerfile").write_text(PROJECT["Dockerfile"] + "RUN echo broken; false\n")
     (site.project / "shop.conf").write_text("changed\n")
     try:
@@ -330,7 +378,7 @@ def test_a_build_that_fails_changes_nothing(site):
             (site.project / path).write_text(PROJECT[path])
 
     assert re.search("broken.*the build of service web for linux/.* failed", output, re.DOTALL)
-    assert (site.versions(), site.commands.swarmlet("image", "ls", "-q")) == (before, images)
+    assert (site.specs(), site.commands.swarmlet("image", "ls", "-q")) == (before, images)
 
 
 async def test_a_changed_line_sends_under_100_kb_and_fails_no_request(site):
@@ -339,7 +387,6 @@ async def test_a_changed_line_sends_under_100_kb_and_fails_no_request(site):
     async with LoadGenerator(site.routes(SERVERS), rate=15, timeout=20) as load:
         output = await asyncio.to_thread(site.run, "swarmlet", "compose", "up")
 
-    print(f"sent {sent_bytes(output)} bytes during {load.outcome.total} requests")
     assert 0 < sent_bytes(output) < 100_000
     assert load.outcome.examples == []
     assert {body.split()[0] for body in load.outcome.bodies} == {"1", "2"}

@@ -52,7 +52,8 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Deploy the project as a stack, with the meaning that Docker Compose gives its files
 
     Builds images and pushes them to the nodes, sends the files that services mount, and keeps their
-    data in pinned volumes. Waits until all services run, unless --detach is given, and fails when one does not.
+    data in pinned volumes. Waits until all services run, unless --detach is given, and fails when one
+    does not.
     """
     from swarmlet.cli.commands.compose.up import deploy_project
 

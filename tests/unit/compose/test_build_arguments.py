@@ -1,0 +1,31 @@
+"""A `build` section as the arguments of `docker build`."""
+
+from swarmlet.compose.build import build_arguments
+
+
+def test_a_dockerfile_is_relative_to_its_context():
+    def file_of(context):
+        return build_arguments({"context": context, "dockerfile": "ci/Dockerfile"}, "shop", "linux/amd64")[2]
+
+    assert file_of("/src/shop") == "--file=/src/shop/ci/Dockerfile"
+    assert file_of("https://git.example/shop.git#main") == "--file=ci/Dockerfile"
+
+
+def test_users_text_stays_within_its_argument():
+    build = {
+        "context": "/src",
+        "dockerfile_inline": "FROM scratch",
+        "args": {"TEXT": "--push a,b"},
+        "secrets": [
+            {"source": "key", "file": "/a,env=HOME"},
+            {"source": "a", "target": "b", "environment": "C"},
+        ],
+        "ssh": {"default": ""},
+        "no_cache": True,
+        "pull": False,
+    }
+
+    assert build_arguments(build, "shop", "linux/arm64") == [
+        *("--tag=shop", "--platform=linux/arm64", "--file=-", "--build-arg=TEXT=--push a,b", "--no-cache"),
+        *("--ssh=default", '--secret=id=key,"src=/a,env=HOME"', "--secret=id=b,env=C", "--", "/src"),
+    ]
