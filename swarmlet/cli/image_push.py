@@ -176,8 +176,9 @@ class _Upload:
                 text = f"sending {format_size(int(done_bytes), 3)} of {format_size(total_bytes, 3)}"
                 self.display.show(self.line, text, share=done_bytes / max(1, total_bytes))
                 yield pb.PushImageRequest(data=data)
-        except OSError as error:
-            self._failure = f"cannot read its temporary file: {error.strerror}"
+        except (OSError, ValueError) as error:
+            # The file is closed if the call has failed meanwhile.
+            self._failure = f"cannot read its temporary file: {error}"
             self._responses.cancel()
         else:
             self.display.show(self.line, "the nodes are loading it", share=1)

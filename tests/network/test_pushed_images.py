@@ -442,3 +442,15 @@ def test_a_task_whose_image_is_lost_says_what_to_do(site):
     assert f"image {name} of lost is on no node that is up" in site.run("swarmlet", "image", "ls")
     site.push("large")
     site.until(lambda: site.commands.tasks("lost"), "its task")
+
+
+def test_a_restore_names_the_images_that_services_need(site):
+    image = next(row["Image"] for row in site.commands.rows("service", "ls") if row["Name"] == "shop_web")
+    backup, passphrase = site.project / "backup", site.project / "passphrase"
+    passphrase.write_text("correct horse battery")
+    flags = ("--passphrase-file", str(passphrase))
+    site.commands.swarmlet("system", "backup", *flags, str(backup))
+
+    output = site.commands.swarmlet("system", "restore", *flags, str(backup), node=LAPTOP, errors=True)
+
+    assert re.search(f"image {image} of .*shop_web.* is not in the backup", output)

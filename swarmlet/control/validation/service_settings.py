@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
 from swarmlet.registry.reference import ImageReference, is_image_reference
@@ -87,6 +88,8 @@ def _of_following(spec: pb.ServiceSpec) -> Iterator[str]:
     reference = ImageReference.parse(image) if is_image_reference(image) else None
     if reference is None or reference.is_image_id() or (reference.digest and not reference.tag):
         yield f"cannot follow the image {image}: name it with a tag, such as app:latest"
+    elif is_pushed(image):
+        yield f"cannot follow the image {image}: it was pushed to the swarm, and is in no registry"
 
 
 def _of_resources(resources: pb.ResourceRequirements) -> Iterator[str]:

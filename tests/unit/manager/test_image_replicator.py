@@ -217,3 +217,8 @@ async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):
 
     await swarm.until(lambda: swarm.holders(2) == "bcd")
     assert swarm.holders(1) == "abc"
+
+
+async def test_a_service_cannot_follow_a_pushed_image(swarm):
+    with pytest.raises(InvalidArgument, match="is in no registry"):
+        await created(swarm.desk, a_spec(image=a_push(1).spec.name, follow_image_ns=60 * 10**9))
