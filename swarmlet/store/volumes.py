@@ -41,6 +41,9 @@ def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     """The volumes whose claims decide where the task runs. Tasks of global services never change nodes."""
     if not task.slot or not has_mounts(task):
         return []
+    if task.one_off and ignores_claims(task.spec.placement):
+        # It loads a dump into volumes that are not the service's yet.
+        return []
     placement = placement_of(view, task)
     return [] if ignores_claims(placement) else volume_keys(task, placement)
 

@@ -35,6 +35,7 @@ services:
     command: [/start]
     user: "70:70"
     stop_signal: SIGINT
+    environment: ["PATH=/bin:PROGRAMS"]
     ports: ["{postgres.PORT}:5432"]
     volumes: ["data:/data"]
     deploy: {{placement: {{constraints: [node.labels.disk==ssd]}}}}
@@ -131,7 +132,7 @@ def story(tmp_path_factory):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
-            postgres.write_image(client.directory / "shop.tar", ["psql", "pg_dump", "pg_dumpall"])
+            postgres.write_image(client.directory / "shop.tar", ["pg_dump", "pg_dumpall"])
             restic.write_image(client.directory / "restic.tar")
             router_image.write(traefik.program(), client.directory / "traefik.tar")
             restic.program("garage")
@@ -145,7 +146,11 @@ def story(tmp_path_factory):
 def test_a_shop_is_backed_up_by_its_schedule_under_load_and_loses_its_servers(story):
     client, garage = story.client, story.garage
     story.boot(OLD)
-    for name, text in {"shop.yml": STACK, "key": "the secret", "backup.env": garage.credentials}.items():
+    for name, text in {
+        "shop.yml": STACK.replace("PROGRAMS", str(postgres.programs())),
+        "key": "the secret",
+        "backup.env": garage.credentials,
+    }.items():
         (client.directory / name).write_text(text)
     settings = f"{SHARED_KERNEL} --context prod --dispatcher-heartbeat 10s {shlex.join(story.pebble.flags)}"
     client.swarmlet(f"swarm init {settings} {story.hosts(OLD[:1])}")

@@ -25,6 +25,7 @@ services:
     command: [/start]
     user: "70:70"
     stop_signal: SIGINT
+    environment: ["PATH=/bin:PROGRAMS"]
     ports: ["{postgres.PORT}:5432"]
     volumes: ["data:/data"]
     deploy: {{update_config: {{monitor: 1s}}}}
@@ -89,7 +90,9 @@ class Shop:
         return task["Node"]
 
     def leftovers(self):
-        return [node for node in NODES if "swarmlet-restore" in self.on(node, "docker volume ls -q")]
+        claims = self.lab.swarmlet("volume", "ls", "--format", "{{if .Claim}}{{.Name}}{{end}}").split()
+        volumes = [name for node in NODES for name in self.on(node, "docker volume ls -q").split()]
+        return [name for name in (*claims, *volumes) if "swarmlet-restore" in name]
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +100,7 @@ def shop(tmp_path_factory):
     directory = tmp_path_factory.mktemp("restore")
     try:
         hosts.require()
-        postgres.write_image(directory / "postgres.tar", ["psql", "pg_dump"])
+        postgres.write_image(directory / "postgres.tar", ["pg_dump"])
         restic.write_image(directory / "restic.tar")
         restic.program("garage")
     except (SwarmletError, EngineMissing) as reason:
@@ -111,7 +114,15 @@ def shop(tmp_path_factory):
             repository = ("--backup-to", garage.url, "--backup-secret", "backup", "--backup-keep", "last=10")
             lab.swarmlet("swarm", "update", *repository, "--backup-image", restic.IMAGE)
             lab.swarmlet(
-                "stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=STACK, timeout=300
+                "stack",
+                "deploy",
+                "--resolve-image",
+                "never",
+                "-c",
+                "-",
+                "shop",
+                stdin=STACK.replace("PROGRAMS", str(postgres.programs())),
+                timeout=300,
             )
             shop = Shop(lab, garage, postgres.Writer([node.address for node in hosted.layout.nodes]))
             lab.until(lambda: shop.database.query("insert into rows values (1), (2)"), "the database")
@@ -212,12 +223,16 @@ def test_the_next_restore_works_after_a_loss_during_one(shop, lost):
     lab.host = lab.status()[bystander]["host"]
     shop.lab.until(lambda: shop.database.query("insert into rows values (5)"), "the database")
     rows = shop.rows()
-    shop.set_restore_command(f"{PSQL} && sleep 600")
+    shop.set_restore_command(f"{PSQL} && echo >/data/loaded && sleep 600")
 
     with shop.start_restore("--node", target, "shop_data") as interrupted:
-        lab.until(
-            lambda: "sleep 600" in shop.on(target, "ps ax -o args | grep ^sleep || true"), "it", timeout=120
-        )
+        volumes = shop.on(target, "docker info -f '{{.DockerRootDir}}'") + "/volumes"
+        is_loaded = f"ls {volumes}/shop_data.swarmlet-restore/_data/loaded 2>/dev/null || true"
+        try:
+            lab.until(lambda: shop.on(target, is_loaded), "the dump loaded", timeout=120)
+        except AssertionError:
+            interrupted.kill()
+            raise
         if lost == "client":
             interrupted.kill()
         else:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from copy import deepcopy
@@ -76,6 +77,8 @@ class Restores:
     now: Callable[[], datetime]
     rng: random.Random
     _filling: set[str] = field(default_factory=set)
+    _locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    """Held until the end of a restore's clean-up, for which the next one waits instead of failing."""
 
     async def restore(
         self, request: pb.RestoreVolumeRequest, *, own_id: str
@@ -91,18 +94,21 @@ class Restores:
         response = pb.RestoreVolumeResponse(
             snapshot=plan.snapshot, hostname=view.hostname(plan.node.id), volumes=sorted(names)
         )
-        self._filling |= names
-        try:
-            await self._prepare(plan)
-            yield response
-            result = deepcopy(response)
-            result.warnings.extend(await self._fill(plan))
-            await self._until_unused(plan)
-            users = [task for each in plan.keys for task in users_of(view, each) if is_desired(task)]
-            result.service_ids.extend(sorted({task.service_id for task in users}))
-            result.kept.extend(await (self._replace(plan) if plan.is_claimed else self._install(plan)))
-        finally:
-            await to_the_end(self._clean_up(plan))
+        async with self._locks[min(names)]:
+            self._filling |= names
+            try:
+                await self._prepare(plan)
+                yield response
+                result = deepcopy(response)
+                result.warnings.extend(await self._fill(plan))
+                await self._until_unused(plan)
+                users = [task for each in plan.keys for task in users_of(view, each) if is_desired(task)]
+                result.service_ids.extend(sorted({task.service_id for task in users}))
+                result.kept.extend(await (self._replace(plan) if plan.is_claimed else self._install(plan)))
+            finally:
+                self._filling -= names
+                with suppress(SwarmletError):
+                    await to_the_end(self._clean_up(plan))
         result.is_done = True
         yield result
 
@@ -111,8 +117,7 @@ class Restores:
         view, hostname = self.store.view, self.store.view.hostname(plan.node.id)
         for key in plan.keys:
             (check_replacement if plan.is_claimed else _check_unused)(view, key, plan.node)
-        await self._until_unused(plan)
-        await self._remove_filled(plan)
+        await self._clean_up(plan)
         facts = await self._inspect(plan.node.id, _filled(plan.keys[0].name))
         if facts.free_bytes < plan.snapshot.size_bytes + SPARE_BYTES:
             raise FailedPrecondition(
@@ -184,13 +189,10 @@ class Restores:
         return [pb.Volume(name=name, hostname=self.store.view.hostname(node_id))] if exists else []
 
     async def _clean_up(self, plan: _Plan) -> None:
-        try:
-            with suppress(SwarmletError):
-                if not _are_moving(self.store.view, plan):
-                    await self._until_unused(plan)
-                    await self._remove_filled(plan)
-        finally:
-            self._filling -= {key.name for key in plan.keys}
+        """Removes what is left of the new volumes, unless a move still needs them."""
+        if not _are_moving(self.store.view, plan):
+            await self._until_unused(plan)
+            await self._remove_filled(plan)
 
     async def _remove_filled(self, plan: _Plan) -> None:
         view = self.store.view

@@ -20,7 +20,7 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.jobs import is_job
 from swarmlet.api.taskstate import is_desired
-from swarmlet.api.volumes import SHARED, is_moving, volume_names
+from swarmlet.api.volumes import SHARED, is_moving, local_mounts, volume_names
 from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
@@ -67,6 +67,11 @@ def recover(
     missing = lost_images(list_images(client))
     warn(missing, "WARNING: ")
     missing += _restore_volumes(client, recovery, settings.at)
+    warn(
+        f"WARNING: the dump of {spec.name} is not loaded, as that service has no named local volume"
+        for spec in (service.spec for service in client.find(pb.Service))
+        if spec.backup.command and not local_mounts(spec.task_template)
+    )
     if recovery.holds_tasks:
         _start_services(client, recovery)
     missing += _wait_for_services(client, settings.wait_timeout_seconds)
@@ -213,18 +218,21 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     lost = {claim.spec.name for claim in _lost_claims(client)}
     without_image = {name for each in list_images(client) if not each.hostnames for name in each.services}
     deadline = time.monotonic() + timeout_seconds
+    shown: set[str] = set()
     while True:
-        stalled = _not_running(client)
-        is_hopeless = all(
+        stalled = sorted(_not_running(client).items())
+        reasons = [
+            f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, task in stalled
+        ]
+        lack_volumes = all(
             task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
-            for name, task in stalled.items()
+            for name, task in stalled
             if name not in without_image
         )
-        if is_hopeless or time.monotonic() > deadline:
-            return [
-                f"service {name}: {(task and task.status.err) or 'it is still starting'}"
-                for name, task in sorted(stalled.items())
-            ]
+        if lack_volumes or time.monotonic() > deadline:
+            return reasons
+        warn(reason for reason in reasons if reason not in shown and TASKS_HELD not in reason)
+        shown.update(reasons)
         time.sleep(_POLL_SECONDS)
 
 
