@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 from swarmlet.api import pb
@@ -35,7 +36,7 @@ def describe(
     configs: Sequence[pb.Config],
 ) -> str:
     """`networks` and `configs` must include all that the services use; configs with their data."""
-    found = _Description(stack, networks, configs)
+    found = _Description(stack, services, networks, configs)
     described = {
         found.short(service.spec.name): found.service(to_docker(service.spec))
         for service in sorted(services, key=lambda service: service.spec.name)
@@ -83,8 +84,15 @@ def _is_part(described: Any, whole: Any) -> bool:
 
 
 class _Description:
-    def __init__(self, stack: str, networks: Sequence[pb.Network], configs: Sequence[pb.Config]) -> None:
+    def __init__(
+        self,
+        stack: str,
+        services: Sequence[pb.Service],
+        networks: Sequence[pb.Network],
+        configs: Sequence[pb.Config],
+    ) -> None:
         self._stack = stack
+        self._service_names = {service.spec.name for service in services}
         self._networks = {network.id: network for network in networks}
         self._configs = {config.spec.name: config for config in configs}
         self._parts: dict[str, dict[str, Any]] = {
@@ -126,9 +134,19 @@ class _Description:
                 "labels": _labels(container.get("Labels", {})),
                 "logging": schema.LOGGING.to_file(template.get("LogDriver", {})),
                 "deploy": _deploy(spec, template),
-                schema.EXTENSION: _extension(spec, template),
+                schema.EXTENSION: _extension({**spec, "Routes": self._routes(spec)}, template),
             }
         )
+
+    def _routes(self, spec: Mapping[str, Any]) -> list[Any]:
+        """Their secrets and login services get the names that they have in the file."""
+        routes: list[Any] = deepcopy(spec.get("EndpointSpec", {}).get("Routes", []))
+        for options in (route.get("Options", {}) for route in routes):
+            if secret := options.get("BasicAuth"):
+                options["BasicAuth"] = self._declare("secrets", secret, {"external": True})
+            if (auth := options.get("ForwardAuth")) and auth["Service"] in self._service_names:
+                auth["Service"] = self.short(auth["Service"])
+        return routes
 
     def _attachments(self, attachments: Sequence[Mapping[str, Any]], service: str) -> dict[str, Any] | None:
         found = {}
@@ -221,7 +239,6 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
     ((_, settings),) = spec["Mode"].items()
     found = {
         **spec,
-        **spec.get("EndpointSpec", {}),
         **{gate + key: value for gate in ("Canary", "PreStart") for key, value in spec.get(gate, {}).items()},
         **settings,
         **settings.get("Schedule", {}),

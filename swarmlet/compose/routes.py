@@ -1,40 +1,110 @@
-"""The type of `routes` below `x-swarmlet`: a list of HOST[/PATH]:PORT."""
+"""The type of `routes` below `x-swarmlet`: a list of HOST[/PATH]:PORT, or of mappings with options."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from swarmlet.api.docker_json import to_docker
+from swarmlet.api import pb
+from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.routes.spec import parse_route, route_text
-from swarmlet.compose.field_types import FieldType, Items, Location
+from swarmlet.api.routes.options import PROTOCOLS, forward_auth_text, parse_forward_auth
+from swarmlet.api.routes.spec import canonical_route, parse_route, route_text
+from swarmlet.compose.field_types import (
+    FieldType,
+    Flag,
+    Integer,
+    Items,
+    Location,
+    Options,
+    Record,
+    Text,
+    TextOrItems,
+    Word,
+)
+from swarmlet.compose.yaml_loader import BROKEN
+
+_TARGET = Record({"host": Text(api="Host"), "path": Text(api="Path"), "port": Integer(api="TargetPort")})
+_OPTIONS = Record(
+    {
+        "redirect_to": Text(api="RedirectTo"),
+        "basic_auth": Text(api="BasicAuth"),
+        "forward_auth": Text(),
+        "forward_auth_headers": TextOrItems(Text()),
+        "allow": TextOrItems(Text(), api="Allow"),
+        "headers": Options(api="Headers"),
+        "strip_path": Flag(api="StripPath"),
+        "sticky": Flag(api="Sticky"),
+        "protocol": Word(tuple(PROTOCOLS), api="Protocol"),
+    }
+)
+_LONG_FORM = Record({**_TARGET.fields, **_OPTIONS.fields}, required=("host",))
+_GUARDS = ("basic_auth", "forward_auth", "allow")
+
+Written = str | dict[str, Any]
 
 
 class Route(FieldType):
-    def read(self, value: Any, place: Location) -> str:
-        if not isinstance(value, str):
-            raise place.error("must be a string like shop.example.com:8000, without a space after the colon")
+    """Read as a string if it has no options."""
+
+    def read(self, value: Any, place: Location) -> Any:
         try:
-            return route_text(parse_route(value))
+            if isinstance(value, str):
+                return route_text(parse_route(value))
+            if not isinstance(value, dict) or not value.keys() & _LONG_FORM.fields.keys():
+                raise place.error(
+                    "must be a string like shop.example.com:8000, without a space after the colon"
+                )
+            return self._read_long_form(value, place)
         except InvalidArgument as error:
             raise place.error(f"has an {error.message}") from None
 
-    def to_api(self, value: str) -> dict[str, Any]:
-        return to_docker(parse_route(value))
+    def _read_long_form(self, value: dict[str, Any], place: Location) -> Any:
+        for key in _GUARDS:
+            # For example, from a variable that is not set.
+            if value.get(key, True) in ("", [], None):
+                raise (place / key).error("is empty, which would leave the route open to everybody")
+        found = _LONG_FORM.read(value, place)
+        if found is BROKEN or place.keeps_variables:
+            return found
+        return self.to_file(to_docker(canonical_route(_from_long_form(found))))
 
-    def to_file(self, value: dict[str, Any]) -> str:
-        return f"{value['Host']}{value.get('Path', '')}:{value['TargetPort']}"
+    def to_api(self, value: Written) -> dict[str, Any]:
+        return to_docker(parse_route(value) if isinstance(value, str) else _from_long_form(value))
+
+    def to_file(self, value: dict[str, Any]) -> Written:
+        route = from_docker(pb.Route, value)
+        if not route.HasField("options"):
+            return route_text(route)
+        found = _TARGET.to_file(value) | _OPTIONS.to_file(value["Options"])
+        if route.options.HasField("forward_auth"):
+            found["forward_auth"] = forward_auth_text(route.options.forward_auth)
+        if headers := route.options.forward_auth.headers:
+            found["forward_auth_headers"] = list(headers)
+        return found
 
 
 class Routes(Items):
     """A later file adds routes, and replaces those with the same name and path."""
 
-    def merge(self, base: list[str], later: list[str]) -> list[str]:
-        return [*{text.rpartition(":")[0]: text for text in (*base, *later)}.values()]
+    def merge(self, base: list[Written], later: list[Written]) -> list[Written]:
+        return [*{_name(route): route for route in (*base, *later)}.values()]
 
-    def extend(self, base: list[str], own: list[str]) -> list[str]:
+    def extend(self, base: list[Written], own: list[Written]) -> list[Written]:
         return self.merge(base, own)
 
-    def to_api(self, value: list[str]) -> list[Any]:
+    def to_api(self, value: list[Written]) -> list[Any]:
         """In the order in which they are stored."""
         return sorted(super().to_api(value), key=lambda route: (route["Host"], route.get("Path", "")))
+
+
+def _from_long_form(value: dict[str, Any]) -> pb.Route:
+    route = from_docker(pb.Route, _TARGET.to_api(value) | {"Options": _OPTIONS.to_api(value)})
+    if "forward_auth" in value:
+        route.options.forward_auth.CopyFrom(parse_forward_auth(value["forward_auth"]))
+    if "forward_auth_headers" in value:
+        route.options.forward_auth.headers.extend(value["forward_auth_headers"])
+    return route
+
+
+def _name(route: Written) -> str:
+    return route.rpartition(":")[0] if isinstance(route, str) else route["host"] + route.get("path", "")

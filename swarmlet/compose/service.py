@@ -81,7 +81,7 @@ class ServiceConverter:
             "EndpointSpec": {
                 "Mode": self._deploy.get("endpoint_mode"),
                 "Ports": self._ports(),
-                "Routes": self._extras.get("Routes"),
+                "Routes": self._routes(),
             },
             "Canary": _given(Tasks=self._extras.get("CanaryTasks"), Wait=self._extras.get("CanaryWait")),
             "PreStart": _given(Steps=self._pre_start(), Timeout=self._extras.get("PreStartTimeout")),
@@ -128,6 +128,19 @@ class ServiceConverter:
             return {"Replicated": {"Replicas": replicas, "Autoscale": autoscale}}
         job = {"MaxConcurrent": replicas, "TotalCompletions": replicas, "Schedule": self._schedule()}
         return {"ReplicatedJob": job}
+
+    def _routes(self) -> list[dict[str, Any]] | None:
+        """Their secrets and login services get the names that they have in the swarm."""
+        routes: list[dict[str, Any]] | None = self._extras.get("Routes")
+        for options in (route.get("Options", {}) for route in routes or ()):
+            if (secret := options.get("BasicAuth")) in self._project.section("secrets"):
+                options["BasicAuth"] = self._project.name_of("secrets", secret)
+            elif secret:
+                self._refuse(f'undefined secret "{secret}"', schema.EXTENSION, "routes")
+            auth = options.get("ForwardAuth", {})
+            if auth.get("Service") in self._project.section("services"):
+                auth["Service"] = f"{self._project.stack}_{auth['Service']}"
+        return routes
 
     def _pre_start(self) -> list[dict[str, Any]]:
         if "pre_start" in self._service and "pre_start" in self._extension:

@@ -10,8 +10,11 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.routes.passwords import read_passwords
+from swarmlet.api.routes.spec import password_secrets
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.project import Project
+from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.yaml_loader import KeyPath
 from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
@@ -35,11 +38,12 @@ def validate(project: Project, stack: Stack) -> None:
         for spec in specs:
             name = names[spec.name]
             _try(project, (section, name), f"{word} {name}", check, spec)
+    _check_passwords(project, stack)
     _check_ports(project, stack.services)
     project.findings.check()
 
 
-def _try(project: Project, place: KeyPath, subject: str, check: Callable[..., None], spec: Message) -> None:
+def _try(project: Project, place: KeyPath, subject: str, check: Callable[..., object], spec: Message) -> None:
     try:
         check(deepcopy(spec))
     except SwarmletError as error:
@@ -60,6 +64,14 @@ def _validate_service(spec: pb.ServiceSpec) -> None:
 def _validate_network(spec: pb.NetworkSpec) -> None:
     fill_network_defaults(spec)
     validate_network_spec(spec)
+
+
+def _check_passwords(project: Project, stack: Stack) -> None:
+    own = {secret.name: secret for secret in stack.secrets}
+    for name, service in stack.services.items():
+        for secret in filter(None, map(own.get, password_secrets(service))):
+            place = ("services", name, EXTENSION, "routes")
+            _try(project, place, f"service {name}", lambda spec: read_passwords(spec.name, spec.data), secret)
 
 
 def _check_ports(project: Project, services: Mapping[str, pb.ServiceSpec]) -> None:

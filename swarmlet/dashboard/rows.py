@@ -15,7 +15,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.closed_ports import describe_closed
-from swarmlet.api.routes.spec import route_name
+from swarmlet.api.routes.spec import password_secrets, route_name
 from swarmlet.api.taskstate import in_state_since
 from swarmlet.api.volumes import describe_mark, volume_names
 from swarmlet.ca.certificate_state import error_of, expiring_from
@@ -102,7 +102,7 @@ def service_row(service: pb.Service) -> Row:
         ],
         "isRouter": spec.endpoint_spec.is_router,
         "networks": [each.target for each in (template.networks or spec.networks)],
-        "secrets": [each.secret_id for each in container.secrets],
+        "secrets": [*(each.secret_id for each in container.secrets), *password_secrets(spec)],
         "configs": [each.config_id for each in container.configs],
         "volumes": _written_volumes(service),
         "ignoresClaims": ignores_claims(template.placement),

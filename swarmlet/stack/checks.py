@@ -12,6 +12,7 @@ from copy import deepcopy
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.spec import password_secrets
 from swarmlet.api.writers import rollback_refusal
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
@@ -118,6 +119,7 @@ def _external_networks(stack: Stack, state: State) -> Iterator[str]:
 def _external_files(stack: Stack, state: State) -> Iterator[str]:
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
     secrets = {secret.secret_name for container in containers for secret in container.secrets}
+    secrets.update(*map(password_secrets, stack.services.values()))
     configs = {config.config_name for container in containers for config in container.configs}
     for word, missing in (
         ("secret", secrets - state.secrets.keys() - {spec.name for spec in stack.secrets}),

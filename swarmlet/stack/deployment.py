@@ -205,6 +205,9 @@ def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
     for change in services:
         # It must also wait for services that have its port now, and will give it up.
         needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
+        # And for its login services, which must exist first.
+        logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
+        needs += [each.key for each in services if each.spec.name in logins and each.key in postponed]
         if needs and change.starts_rollout:
             postponed[change.key] = [*dict.fromkeys(needs)]
             for port in () if change.current is None else _published(change.current.spec):

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.spec import password_secrets
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.tasks import has_failed_for_good
@@ -58,6 +59,7 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
 
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
     used_secrets = {secret.secret_name for container in containers for secret in container.secrets}
+    used_secrets.update(*map(password_secrets, stack.services.values()))
     secrets = await _named(cluster, "secrets", used_secrets | {spec.name for spec in stack.secrets})
     same_secrets = set()
     for secret in stack.secrets:

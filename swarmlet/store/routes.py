@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.routes.router import ROUTER_NAME
-from swarmlet.api.routes.spec import route_name
+from swarmlet.api.routes.spec import route_name, target_ports
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 
@@ -39,6 +39,19 @@ def route_conflict(view: Tables, spec: pb.ServiceSpec) -> str:
         for holder in view.services.find("route", route_name(route)):
             if holder.spec.name != spec.name:
                 return f"route {route_name(route)} is already in use by service {holder.spec.name}"
+    return ""
+
+
+def login_problem(view: Tables, route: pb.Route, owner: pb.ServiceSpec) -> str:
+    """Says why routers cannot ask the login service of a route of `owner`; empty if they can, or need not."""
+    auth = route.options.forward_auth
+    if not auth.service:
+        return ""
+    login = pb.Service(spec=owner) if auth.service == owner.name else view.services.by_name(auth.service)
+    if login is None:
+        return f"its login service {auth.service} does not exist"
+    if auth.port not in target_ports(login.spec.endpoint_spec.routes):
+        return f"its login service {auth.service} needs a route of its own to port {auth.port}"
     return ""
 
 

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
-from swarmlet.api.routes.spec import route_name
+from swarmlet.api.routes.spec import password_secrets, route_name
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import has_mounts, is_moving, volume_names
 from swarmlet.registry.reference import followed_tag
@@ -246,6 +246,7 @@ class Tables:
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
+                "password_secret": lambda s: password_secrets(s.spec),
                 "route_host": lambda s: dict.fromkeys(route.host for route in s.spec.endpoint_spec.routes),
                 "pushed_image": lambda s: pushed_images_of(s.spec),
                 "followed_tag": lambda s: [tag] if (tag := followed_tag(s.spec)) else [],

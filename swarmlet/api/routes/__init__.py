@@ -1,1 +1,1 @@
-"""Routes: their syntax and targets (`spec`), and the facts about the router service (`router`)."""
+"""Routes: their syntax and targets (`spec`), their `options`, and the facts about the `router` service."""

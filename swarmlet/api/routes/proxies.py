@@ -6,6 +6,7 @@ The agent reads them back from the router's task, so its rules always agree with
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.routes.options import canonical_ranges
 from swarmlet.api.routes.router import ENTRY_POINTS
 
 
@@ -13,7 +14,7 @@ def proxy_arguments(config: pb.RouterConfig) -> list[str]:
     if not config.trusted_proxies:
         return []
     features = ["forwardedHeaders", "proxyProtocol"] if config.proxy_protocol else ["forwardedHeaders"]
-    ranges = ",".join(config.trusted_proxies)
+    ranges = ",".join(canonical_ranges(config.trusted_proxies))
     return [_flag(entry_point, feature) + ranges for entry_point in ENTRY_POINTS for feature in features]
 
 

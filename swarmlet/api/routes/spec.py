@@ -9,12 +9,11 @@ import re
 from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.routes.options import canonical_options, invalid
 
 HOST_LENGTH_MAX = 253
 PATH_LENGTH_MAX = 256
 _PORT_MAX = 65_535
-_QUOTED_MAX = 80
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _SEGMENT = re.compile(r"[A-Za-z0-9._~@+-]+")
 _PORT = re.compile(r"[0-9]{1,5}")
@@ -23,10 +22,10 @@ _PORT = re.compile(r"[0-9]{1,5}")
 def parse_route(text: str, *, needs_port: bool = True) -> pb.Route:
     """Reads HOST[/PATH]:PORT into the stored form. Raises InvalidArgument."""
     if "://" in text:
-        raise _invalid("route", text, "leave the scheme out: routes serve HTTPS, and redirect HTTP to it")
+        raise invalid("route", text, "leave the scheme out: routes serve HTTPS, and redirect HTTP to it")
     address, colon, port = text.rpartition(":") if ":" in text else (text, "", "")
     if (colon or needs_port) and not _PORT.fullmatch(port):
-        raise _invalid("route", text, "write HOST[/PATH]:PORT, with the port at which tasks serve HTTP")
+        raise invalid("route", text, "write HOST[/PATH]:PORT, with the port at which tasks serve HTTP")
     host, slash, path = address.partition("/")
     route = pb.Route(
         host=canonical_host(host), path=_canonical_path(slash + path), target_port=int(port or 0)
@@ -37,26 +36,27 @@ def parse_route(text: str, *, needs_port: bool = True) -> pb.Route:
 def canonical_route(route: pb.Route) -> pb.Route:
     """The stored form. Raises InvalidArgument."""
     host, path = canonical_host(route.host), _canonical_path(route.path)
-    if not 1 <= route.target_port <= _PORT_MAX:
-        raise _invalid("route", route_text(route), f"the port must be between 1 and {_PORT_MAX}")
-    return pb.Route(host=host, path=path, target_port=route.target_port)
+    options = canonical_options(route)
+    if not route.options.redirect_to and not 1 <= route.target_port <= _PORT_MAX:
+        raise invalid("route", route_text(route), f"the port must be between 1 and {_PORT_MAX}")
+    return pb.Route(host=host, path=path, target_port=route.target_port, options=options)
 
 
 def canonical_host(text: str) -> str:
     """In lower case and ASCII, as clients send it. Raises InvalidArgument."""
     if "*" in text:
-        raise _invalid("host name", text, "routes have no wildcards; add a route for each name")
+        raise invalid("host name", text, "routes have no wildcards; add a route for each name")
     too_long = f"it has more than {HOST_LENGTH_MAX} characters"
     if len(text) > 2 * HOST_LENGTH_MAX:
-        raise _invalid("host name", text, too_long)
+        raise invalid("host name", text, too_long)
     host = (text.lower() if text.isascii() else _punycode(text)).removesuffix(".")
     if len(host) > HOST_LENGTH_MAX:
-        raise _invalid("host name", text, too_long)
+        raise invalid("host name", text, too_long)
     labels = host.split(".")
     if not all(map(_LABEL.fullmatch, labels)):
-        raise _invalid("host name", text, "use up to 63 letters, digits and inner hyphens between dots")
+        raise invalid("host name", text, "use up to 63 letters, digits and inner hyphens between dots")
     if labels[-1].isdecimal():
-        raise _invalid("host name", text, "a route needs a name, not an address")
+        raise invalid("host name", text, "a route needs a name, not an address")
     return host
 
 
@@ -66,8 +66,13 @@ def route_name(route: pb.Route) -> str:
 
 
 def route_text(route: pb.Route) -> str:
-    """As `parse_route` reads it."""
-    return f"{route_name(route)}:{route.target_port}"
+    """As `parse_route` reads it: without the options."""
+    return route_name(route) if route.options.redirect_to else f"{route_name(route)}:{route.target_port}"
+
+
+def password_secrets(spec: pb.ServiceSpec) -> list[str]:
+    """Returns the names of the secrets that have the passwords of the service's routes."""
+    return sorted({route.options.basic_auth for route in spec.endpoint_spec.routes} - {""})
 
 
 def in_order(routes: Iterable[pb.Route]) -> list[pb.Route]:
@@ -105,21 +110,16 @@ def _punycode(text: str) -> str:
     try:
         return idna.encode(text, uts46=True).decode()
     except UnicodeError:
-        raise _invalid("host name", text, "it is not a valid internationalized name") from None
+        raise invalid("host name", text, "it is not a valid internationalized name") from None
 
 
 def _canonical_path(text: str) -> str:
     if len(text) > PATH_LENGTH_MAX:
-        raise _invalid("path", text, f"it has more than {PATH_LENGTH_MAX} characters")
+        raise invalid("path", text, f"it has more than {PATH_LENGTH_MAX} characters")
     path = text.removesuffix("/")
     first, *segments = path.split("/")
     if first or not all(_SEGMENT.fullmatch(each) and each not in (".", "..") for each in segments):
-        raise _invalid(
+        raise invalid(
             "path", text, "write a plain prefix like /api/v1, with ASCII letters, digits and . _ ~ @ + -"
         )
     return path
-
-
-def _invalid(what: str, text: str, advice: str) -> InvalidArgument:
-    shown = text if len(text) <= _QUOTED_MAX else f"{text[:_QUOTED_MAX]}..."
-    return InvalidArgument(f"invalid {what} {shown!r}: {advice}")

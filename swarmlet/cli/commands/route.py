@@ -37,6 +37,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     TASKS counts those that serve; a warning names tasks that do not listen on the route's port.
     Routes are added with "service create --route" and "service update --route-add".
     """
+    from swarmlet.api.routes.options import option_texts
     from swarmlet.api.routes.spec import route_name
     from swarmlet.ca.certificate_state import state_of
 
@@ -47,8 +48,9 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
         {
             "Name": route_name(each.route),
             "Service": each.service_name,
-            "Port": str(each.route.target_port),
-            "Tasks": str(each.running_tasks),
+            "Port": str(each.route.target_port or "-"),
+            "Tasks": str(each.running_tasks) if each.route.target_port else "-",
+            "Options": ",".join(dict.fromkeys(text.partition("=")[0] for text in option_texts(each.route))),
             "Certificate": str(state_of(each.certificate, now)),
             "Problem": each.problem,
         }
@@ -57,6 +59,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     if quiet:
         write_rows([{"ID": row["Name"]} for row in rows], _HEADERS, quiet=True)
         return
-    write_rows(rows, _HEADERS, template=template)
+    has_options = "Options" in (template or "") or any(row["Options"] for row in rows)
+    write_rows(rows, _HEADERS | ({"Options": "OPTIONS"} if has_options else {}), template=template)
     problems = [f"{row['Name']}: {row['Problem']}" for row in rows if row["Problem"]]
     warn([*problems, *response.warnings], "Warning: ")

@@ -14,6 +14,7 @@ from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.networks import data_path_text
+from swarmlet.api.routes.options import option_texts
 from swarmlet.api.routes.spec import route_text
 from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
@@ -84,7 +85,9 @@ def pretty_service(service: pb.Service) -> str:
     lines.append(f"Endpoint Mode:\t{word_of(pb.EndpointMode, spec.endpoint_spec.mode)}")
     lines += _ports(service.endpoint.ports)
     if routes := spec.endpoint_spec.routes:
-        lines += ["Routes:", *(f" {route_text(route)}" for route in routes)]
+        lines.append("Routes:")
+        for route in routes:
+            lines += [f" {route_text(route)}", *(f"  {text}" for text in option_texts(route))]
     lines += _healthcheck(container)
     return _joined(lines)
 

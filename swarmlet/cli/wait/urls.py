@@ -21,6 +21,8 @@ def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> N
         url, lacking = f"https://{route_name(route.route)}", "; ".join(_lacking(route))
         if lacking:
             warn([f"Warning: {url} is not ready: {lacking}"])
+        elif not quiet and route.route.options.redirect_to:
+            click.echo(f"{url} redirects to {route.route.options.redirect_to}")
         elif not quiet:
             click.echo(f"{route.service_name} is at {url}")
 
@@ -32,7 +34,8 @@ def expects_certificate(route: pb.RouteStatus) -> bool:
 
 
 def _lacking(route: pb.RouteStatus) -> list[str]:
-    found = [] if route.running_tasks else [route.problem or "no task serves it"]
+    is_served = route.running_tasks or route.route.options.redirect_to
+    found = [] if is_served else [route.problem or "no task serves it"]
     state = state_of(route.certificate, datetime.now(UTC))
     if state.word == "expired":
         found.append(f"its certificate is {state}")

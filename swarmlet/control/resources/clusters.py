@@ -19,6 +19,7 @@ from swarmlet.control.resources.volumes import require_claims
 from swarmlet.control.validation.acme_settings import validate_acme
 from swarmlet.control.validation.backups import check_config
 from swarmlet.control.validation.privileges import validate_allowed
+from swarmlet.control.validation.route_options import check_proxies
 from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.store.backups import queue_run
@@ -49,6 +50,7 @@ class Clusters(ControlBase):
                 if request.spec.publish_ipv6 and not current.spec.publish_ipv6:
                     require_feature("--publish-ipv6", IPV6_PORTS_LEVEL, transaction.view.feature_level)
                 validate_cluster_changes(request.spec, current.spec)
+                check_proxies(transaction.view, request.spec.router)
                 if request.spec.backup != current.spec.backup:
                     check_config(transaction.view, request.spec.backup)
                     # Shows at once whether the new settings work.

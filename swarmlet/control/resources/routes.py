@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.features import PORT_CHECKS_LEVEL
+from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
 from swarmlet.api.revision import Revision
 from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.api.routes.router import why_no_routes
@@ -12,7 +12,7 @@ from swarmlet.api.routes.spec import route_name, target_in_task
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.store.certificates import certificate_for, hide_keys
-from swarmlet.store.routes import all_routes, router_service
+from swarmlet.store.routes import all_routes, login_problem, router_service
 from swarmlet.store.tables import Tables, volumes_of
 from swarmlet.store.volumes import is_pinned
 
@@ -37,12 +37,13 @@ def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.Route
             closed.append(task)
         elif port is not None and taskstate.is_running(task):
             serving.append(task)
+    refusal = _guard_problem(view, route, service)
     status = pb.RouteStatus(
         route=route,
         service_id=service.id,
         service_name=service.spec.name,
-        running_tasks=len(serving),
-        problem=_port_problem(view, service, closed, serving),
+        running_tasks=0 if refusal else len(serving),
+        problem=refusal or _port_problem(view, service, closed, serving),
         certificate=certificate_for(view, route.host),
     )
     hide_keys(status.certificate)
@@ -54,7 +55,8 @@ def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.Route
 def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
     """Warns if the update to `spec` stops all tasks behind its routes before a new one serves."""
     service = view.services.by_name(spec.name)
-    if service is None or not spec.endpoint_spec.routes:
+    routes = [route for route in spec.endpoint_spec.routes if route.target_port]
+    if service is None or not routes:
         return []
     tasks = view.tasks.find("service", service.id)
     serving = [task for task in tasks if taskstate.is_running(task) and task.endpoint.spec.routes]
@@ -82,13 +84,21 @@ def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
     else:
         cause = "its only task stops before the new one starts"
         cure = f"use --{kind}-order start-first (in a stack: deploy.{kind}_config.order), or run 2 replicas"
-    url = f"https://{route_name(spec.endpoint_spec.routes[0])}"
+    url = f"https://{route_name(routes[0])}"
     return [f"the {kind} of {spec.name} interrupts {url}: {cause}. To avoid that, {cure}"]
 
 
 def _stays_on_its_node(view: Tables, placement: pb.Placement) -> bool:
     """Whether the successor of a task with volumes gets the same node."""
     return is_pinned(view, placement) or placement.sticky_volumes or len(view.nodes) == 1
+
+
+def _guard_problem(view: Tables, route: pb.Route, service: pb.Service) -> str:
+    """Says why routers refuse all requests for the route; empty if they do not."""
+    secret = route.options.basic_auth
+    is_missing = secret and view.secrets.by_name(secret) is None
+    reason = f"its secret {secret} does not exist" if is_missing else login_problem(view, route, service.spec)
+    return reason and f"it responds 503, because {reason}"
 
 
 def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serving: list[pb.Task]) -> str:
@@ -135,6 +145,14 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
         status.warnings.append(
             "no node can run the router: it needs one with containers and overlay networks"
             + (f" that satisfies {', '.join(constraints)}" if constraints else "")
+        )
+    if any(each.route.HasField("options") for each in all_routes(view)):
+        older = sorted(
+            view.hostname(n.id) for n in nodes if n.description.feature_level < ROUTE_OPTIONS_LEVEL
+        )
+        status.warnings.extend(
+            f"{name} responds 503 for routes with options: upgrade Swarmlet there"
+            for name in older[:_WARNINGS_MAX]
         )
     for node in nodes:
         tasks = view.tasks.find("slot", (router.id, 0, node.id)) if router is not None else []

@@ -17,6 +17,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, Inv
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.passwords import read_passwords
 from swarmlet.api.secret_variables import variable_value
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, in_turns
@@ -145,6 +146,9 @@ class Payloads(ControlBase):
             versions = table.find("name", name)
             users = [u.spec.name for u in _users(transaction.view, table.kind, {v.id for v in versions})]
             users += _held_back_users(transaction.view, table.kind, versions) - set(users)
+            if table.kind == "secret":
+                routed = transaction.view.services.find("password_secret", name)
+                users += {service.spec.name for service in routed} - set(users)
             if users:
                 plural = "s" if len(users) > 1 else ""
                 raise InvalidArgument(
@@ -179,6 +183,8 @@ def _change(
     validate_content(latest.spec)
     if table.kind == "secret":
         check_secret_change(transaction.view, latest.spec.name, latest.spec.data)
+        if transaction.view.services.count("password_secret", latest.spec.name):
+            read_passwords(latest.spec.name, latest.spec.data)
     has_new_data = latest.spec.data != found.spec.data
     if request.from_stack:
         if has_new_data and found.changed_outside_stack and not request.force:

@@ -49,6 +49,7 @@ from swarmlet.control.resources.volumes import check_volumes_stay, require_claim
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
+from swarmlet.control.validation.route_options import check_passwords, option_warnings
 from swarmlet.control.validation.routes import check_removable, restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import (
@@ -184,6 +185,7 @@ class Services(ControlBase):
             *data_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
+            *option_warnings(spec, before),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]
@@ -415,6 +417,7 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used."""
+    check_passwords(view, spec)
     container = spec.task_template.container_spec
     references: dict[str, list[tuple[str, pb.Secret | pb.Config | None]]] = {
         "secret": [(s.secret_name, view.secrets.get(s.secret_id)) for s in container.secrets],

@@ -13,12 +13,15 @@ from swarmlet.api.features import ROUTES_LEVEL, require_feature
 from swarmlet.api.jobs import is_job
 from swarmlet.api.routes.router import ENTRY_POINTS, ROUTER_NAME
 from swarmlet.api.routes.spec import canonical_route, in_order, route_name
+from swarmlet.control.validation.route_options import check_options
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.store.routes import route_conflict, router_service
 from swarmlet.store.tables import Tables
 
 ROUTES_PER_SERVICE_MAX = 100
 """Every task has a copy of them."""
+OPTIONS_BYTES_MAX = 64 * 1024
+"""Of all routes of a service, for the same reason."""
 ROUTES_MAX = 1_000
 """Traefik takes a second or so for each change of that many, and tasks wait for it before they stop."""
 
@@ -32,6 +35,8 @@ def canonicalize_routes(spec: pb.ServiceSpec) -> None:
         raise InvalidArgument(f"a service can have at most {ROUTES_PER_SERVICE_MAX} routes")
     if is_job(spec.mode):
         raise InvalidArgument("jobs cannot have routes: their tasks end")
+    if sum(route.options.ByteSize() for route in given) > OPTIONS_BYTES_MAX:
+        raise InvalidArgument(f"the options of a service's routes can have {OPTIONS_BYTES_MAX} bytes in all")
     routes = in_order(map(canonical_route, given))
     name, count = Counter(map(route_name, routes)).most_common(1)[0]
     if count > 1:
@@ -56,6 +61,7 @@ def check_routes(view: Tables, spec: pb.ServiceSpec) -> None:
     require_feature("a route", ROUTES_LEVEL, view.feature_level)
     if conflict := route_conflict(view, spec):
         raise InvalidArgument(conflict)
+    check_options(view, spec)
     if sum(len(each.endpoint_spec.routes) for each in (spec, *(s.spec for s in routed))) > ROUTES_MAX:
         raise InvalidArgument(f"a swarm can have at most {ROUTES_MAX} routes")
     for attachment in spec.task_template.networks:

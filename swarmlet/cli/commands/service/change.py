@@ -41,6 +41,7 @@ _complete = names("services")
 @create_flags
 @click.pass_obj
 def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.spec import build_spec
     from swarmlet.cli.images import Lookup, resolve
 
@@ -55,6 +56,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     container = spec.task_template.container_spec
     container.pull_auth = _credentials(image, given)
     client = options.connect()
+    require_options_level(client, given["route"])
     resolve_files(client, container.secrets, container.configs)
     lookup = Lookup(image, container.pull_auth)
     resolve(client, lookup, send_request=not given["no_resolve_image"])
@@ -126,6 +128,7 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 @dry_run_flags
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, removed_in_vain
 
     check_dry_run_flags(given)
@@ -155,6 +158,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
             writers.confirm_update(spec, before)
 
     client = options.connect()
+    require_options_level(client, given["route_add"])
     _resolve_networks(client, given)
     resolve_files(client, given["secret_add"], given["config_add"])
     warnings: Iterable[str] = ()

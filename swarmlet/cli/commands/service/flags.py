@@ -320,7 +320,9 @@ _LISTS: tuple[tuple[str, str, str, str], ...] = (
     (
         "--route",
         "route",
-        "an HTTPS route to a port of the tasks (host[/path]:port)",
+        "an HTTPS route to a port of the tasks (host[/path]:port[,option...], with allow=CIDR, "
+        "basic-auth=SECRET, forward-auth=SERVICE:PORT/PATH, forward-auth-header=NAME, header=NAME:VALUE, "
+        "protocol=https|grpc, redirect-to=URL, sticky, strip-path)",
         "Remove a route, by its host[/path]",
     ),
     (

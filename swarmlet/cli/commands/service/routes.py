@@ -1,17 +1,41 @@
-"""The flags --route, --route-add and --route-rm."""
+"""The flags --route, --route-add and --route-rm, and the trusted proxies of `swarm update`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.routes.spec import in_order, parse_route, route_name, route_text
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
+from swarmlet.api.routes.options import canonical_ranges, parse_options
+from swarmlet.api.routes.spec import canonical_route, in_order, parse_route, route_name, route_text
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.values import parse_fields
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
 
 
 def parse_added(text: str) -> pb.Route:
-    return _parsed(text, needs_port=True)
+    """Reads HOST[/PATH]:PORT, or host=, path= and port=, followed by options."""
+    if "," not in text and "=" not in text:
+        return _parsed(text, needs_port=True)
+    fields = parse_fields(text)
+    target = "" if "=" in fields[0] else fields.pop(0)
+    for key, prefix in (("host=", ""), ("path=", ""), ("port=", ":")):
+        for field in [each for each in fields if each.startswith(key)]:
+            if (key == "host=" and target) or (key == "path=" and not field.startswith("path=/")):
+                raise ValueError("write HOST[/PATH]:PORT, or host=HOST,path=/PATH,port=PORT")
+            target += prefix + field.removeprefix(key)
+            fields.remove(field)
+    try:
+        options = parse_options(fields)
+        route = _parsed(target, needs_port=not options.redirect_to)
+        route.options.CopyFrom(options)
+        return canonical_route(route)
+    except InvalidArgument as error:
+        raise ValueError(error.message) from None
 
 
 def parse_removed(text: str) -> pb.Route:
@@ -33,6 +57,32 @@ def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed:
     routes.update((route_name(route), route) for route in added)
     del endpoint.routes[:]
     endpoint.routes.extend(in_order(routes.values()))
+
+
+def update_proxies(config: pb.RouterConfig, added: Iterable[str], removed: Iterable[str]) -> None:
+    """Raises CliError for a malformed range, and for a removed one that is not there."""
+    try:
+        before, new, gone = (set(canonical_ranges(each)) for each in (config.trusted_proxies, added, removed))
+    except InvalidArgument as error:
+        raise CliError(error.message) from None
+    if unknown := gone - before:
+        there = ", ".join(config.trusted_proxies) or "none"
+        raise CliError(f"the router has no trusted proxy {min(unknown)}; it has {there}")
+    config.trusted_proxies[:] = sorted(before - gone | new)
+
+
+def require_options_level(client: Client, routes: Iterable[pb.Route]) -> None:
+    """Raises CliError if the leader may be one that drops options, and so would serve the routes openly."""
+    if any(route.HasField("options") for route in routes):
+        require_level(client.get(pb.Cluster, None), "a route with options")
+
+
+def require_level(cluster: pb.Cluster, what: str) -> None:
+    """Raises CliError, which an older leader would not: it does not know the setting."""
+    try:
+        require_feature(what, ROUTE_OPTIONS_LEVEL, cluster.feature_level)
+    except FailedPrecondition as error:
+        raise CliError(error.message) from None
 
 
 def _parsed(text: str, *, needs_port: bool) -> pb.Route:

@@ -318,6 +318,17 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @click.option(
     "--router-image", help='Image of Traefik 3 that carries the traffic of routes ("": the default)'
 )
+@click.option(
+    "--router-proxy-protocol",
+    type=click.Choice(["on", "off"]),
+    help="Let trusted proxies name the client with the PROXY protocol (default off)",
+)
+@click.option(
+    "--router-trusted-proxy-add",
+    multiple=True,
+    help="Trust the X-Forwarded headers of a proxy at this address or range",
+)
+@click.option("--router-trusted-proxy-rm", multiple=True, help="Stop trusting a proxy")
 @click.pass_context
 def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
     """Update the swarm
@@ -351,6 +362,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
         set_given(spec.image_cleanup, given, percents)
         _set_router(spec, given)
+        _set_proxies(cluster, given)
         set_backup_config(spec, given)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
@@ -382,6 +394,17 @@ def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
             if kept.pop("".join(each.split()), None) is None:
                 raise CliError(f"the router has no constraint {each}")
         spec.router.constraints[:] = sorted({*kept.values(), *given["router_constraint_add"]})
+
+
+def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
+    added, removed = given["router_trusted_proxy_add"], given["router_trusted_proxy_rm"]
+    if added or removed or given["router_proxy_protocol"]:
+        from swarmlet.cli.commands.service.routes import require_level, update_proxies
+
+        require_level(cluster, "a trusted proxy")
+        update_proxies(cluster.spec.router, added, removed)
+        if given["router_proxy_protocol"]:
+            cluster.spec.router.proxy_protocol = given["router_proxy_protocol"] == "on"
 
 
 def _notify_url(text: str | None) -> str | None:

@@ -10,7 +10,8 @@ from swarmlet.store.watch import Change
 
 
 def concerns_agents(change: Change) -> bool:
-    return isinstance(change.current, (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate))
+    kinds = (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate, pb.Secret)
+    return isinstance(change.current, kinds)
 
 
 def measured_every(service: pb.Service) -> timedelta | None:

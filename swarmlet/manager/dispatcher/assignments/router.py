@@ -1,4 +1,4 @@
-"""What only routers need: the certificates of all routes with their keys, and the ACME thumbprint.
+"""What only routers need: the certificates of all routes with their keys, passwords, the ACME thumbprint.
 
 Like secrets, they are sent to a node while it has a task that uses them. The routes themselves are in the
 endpoint table.
@@ -7,8 +7,12 @@ endpoint table.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 from swarmlet.api import pb, taskstate
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
+from swarmlet.api.routes.passwords import read_passwords
 from swarmlet.api.routes.router import is_router
 from swarmlet.store.certificates import certificate_for, challenge_thumbprint
 from swarmlet.store.routes import changes_routes, routed_hosts
@@ -20,6 +24,10 @@ def concerns_routers(change: Change) -> bool:
     match change.current:
         case pb.Certificate():
             return change.differs(lambda certificate: (certificate.spec, certificate.issued.fingerprint))
+        case pb.Secret():
+            return True
+        case pb.Node():
+            return change.differs(_knows_options)
         case pb.Cluster():
             return change.differs(lambda cluster: cluster.acme_account.thumbprint)
     return changes_routes(change)
@@ -31,9 +39,10 @@ class RouterSecrets:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._certificates: Mapping[str, pb.IssuedCertificate] | None = None
+        self._passwords: dict[str, str] | None = None
 
     def invalidate(self) -> None:
-        self._certificates = None
+        self._certificates = self._passwords = None
 
     @property
     def certificates(self) -> Mapping[str, pb.IssuedCertificate]:
@@ -43,6 +52,19 @@ class RouterSecrets:
             found = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
             self._certificates = {c.issued.fingerprint: c.issued for c in found if c.HasField("issued")}
         return self._certificates
+
+    def passwords_for(self, node_id: str) -> Mapping[str, str]:
+        """As in RoutePasswords. Routers refuse the requests of a route whose secret is left out."""
+        if not _knows_options(self._store.view.nodes.get(node_id) or pb.Node()):
+            return {}
+        if self._passwords is None:
+            view, self._passwords = self._store.view, {}
+            names = view.services.index_keys("password_secret")
+            for secret in filter(None, (view.secrets.by_name(str(name)) for name in names)):
+                # An automatic rollback can bring back a route whose secret has changed since.
+                with suppress(InvalidArgument):
+                    self._passwords[secret.spec.name] = read_passwords(secret.spec.name, secret.spec.data)
+        return self._passwords
 
     @property
     def thumbprint(self) -> str:
@@ -56,23 +78,34 @@ class RouterAssignments:
         self._secrets = secrets
         self.tasks: set[str] = set()
         """The node's router tasks that have not ended."""
+        self._node_id = ""
         self._fingerprints: set[str] = set()
         self._thumbprint = ""
+        self._passwords: Mapping[str, str] = {}
 
     def note(self, task: pb.Task) -> None:
         if is_router(task) and not taskstate.is_terminal(task.status.state):
             self.tasks.add(task.id)
+            self._node_id = task.node_id
 
     def send(self, assignments: pb.Assignments) -> None:
         """Adds what has changed since the last call."""
         certificates = self._secrets.certificates if self.tasks else {}
         thumbprint = self._secrets.thumbprint if self.tasks else ""
-        if certificates.keys() == self._fingerprints and thumbprint == self._thumbprint:
-            return
+        passwords = self._secrets.passwords_for(self._node_id) if self.tasks else {}
         sent = assignments.router
+        if passwords != self._passwords:
+            sent.passwords.CopyFrom(pb.RoutePasswords(files=passwords))
+            self._passwords = passwords
+        elif certificates.keys() == self._fingerprints and thumbprint == self._thumbprint:
+            return
         sent.thumbprint = self._thumbprint = thumbprint
         sent.removed_fingerprints.extend(sorted(self._fingerprints - certificates.keys()))
         for fingerprint in sorted(certificates.keys() - self._fingerprints):
             issued = certificates[fingerprint]
             sent.certificates.add(fingerprint=fingerprint, chain_pem=issued.chain_pem, key_pem=issued.key_pem)
         self._fingerprints = set(certificates)
+
+
+def _knows_options(node: pb.Node) -> bool:
+    return node.description.feature_level >= ROUTE_OPTIONS_LEVEL

@@ -1,6 +1,7 @@
 """What nodes are told of routes, and who gets the keys of their certificates."""
 
 from swarmlet.api import pb
+from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.api.routes.spec import parse_route, target_in_endpoint
 from swarmlet.manager.router import router_spec
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
@@ -63,4 +64,33 @@ async def test_all_nodes_learn_at_which_port_each_task_serves_a_route():
         entry = agent.services[service.id]
         assert [target_in_endpoint(entry.routes[0], each) for each in entry.endpoints] == [81, 80, 81, None]
         assert {each.state for each in entry.endpoints} == {pb.ENDPOINT_STATE_ACTIVE}
+        await agent.close()
+
+
+async def test_a_router_gets_the_newest_passwords_once_its_node_knows_options():
+    node, service = a_node(), a_routed_service("a.test:80")
+    node.description.feature_level = ROUTE_OPTIONS_LEVEL - 1
+    service.spec.endpoint_spec.routes[0].options.basic_auth = "users"
+    router = pb.Service(id="router", spec=router_spec(pb.RouterConfig()))
+    task = a_task(router, 0, node_id=node.id, endpoint=pb.Endpoint(spec=router.spec.endpoint_spec))
+    ada, bob = (f"{user}:{{SHA}}{'A' * 27}=" for user in ("ada", "bob"))
+    secret = pb.Secret(id="users", spec=pb.SecretSpec(name="users", data=ada.encode()))
+    store = make_store(a_cluster(), node, router, task, service, secret)
+
+    def upgrade(tx):
+        with tx.edit(tx.view.nodes.get(node.id)) as changed:
+            changed.description.feature_level = ROUTE_OPTIONS_LEVEL
+
+    def renew(tx):
+        with tx.edit(tx.view.secrets.get("users")) as changed:
+            changed.spec.data = bob.encode()
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        assert agent.for_router == []
+        for count, change in enumerate((upgrade, renew), 1):
+            await store.update(change)
+            await agent.until(lambda count=count: len(agent.for_router) == count)
+
+        assert [sent.passwords.files["users"] for sent in agent.for_router] == [ada, bob]
         await agent.close()
