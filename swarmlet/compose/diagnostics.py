@@ -20,6 +20,8 @@ class Diagnostics:
     problems: list[ComposeError] = field(default_factory=list)
     ignored: set[str] = field(default_factory=set)
     """Keys that a swarm does not support."""
+    relative_mounts: set[str] = field(default_factory=set)
+    """The sources of bind mounts that are relative to a folder of this computer."""
     _warnings: dict[tuple[str, str], set[int]] = field(default_factory=dict)
 
     def add(self, problem: ComposeError) -> None:

@@ -369,6 +369,8 @@ class Reader:
         if isinstance(volume, str) or volume.get("type") != "bind":
             return volume
         source = volume.get("source", "")
+        if source and not source.startswith("/"):
+            self.findings.relative_mounts.add(source)
         if source.startswith("~") and "HOME" in self.variables:
             return {**volume, "source": self.variables["HOME"] + source[1:]}
         return _with_absolute(file.directory, "source", volume)

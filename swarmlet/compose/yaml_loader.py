@@ -287,7 +287,7 @@ class _Builder:
         defined: dict[str, int] = {}
         merged: list[yaml.Node] = []
         for key_node, value_node in node.value:
-            if key_node.value == "<<" and key_node.tag == _PLAIN:
+            if key_node.value == "<<" and key_node.tag in (_PLAIN, "tag:yaml.org,2002:merge"):
                 merged.append(value_node)
                 continue
             key = self._key(key_node)

@@ -15,6 +15,7 @@ from swarmlet.api.project_files import ARCHIVE_ROOT, ENTRIES_MAX, PACKED_BYTES_M
 _PLACEHOLDERS = {".gitkeep", ".keep", ".gitignore", ".DS_Store"}
 _DATABASE_FILES = {"PG_VERSION", "ibdata1", "aria_log_control", "WiredTiger", "dump.rdb", "appendonlydir"}
 _SQLITE = b"SQLite format 3\0"
+_EMPTY_FOLDER = os.stat_result((stat.S_IFDIR | 0o755, *[0] * 9))
 
 Entry = tuple[Path, os.stat_result]
 
@@ -48,9 +49,9 @@ def is_database(file: Path) -> bool:
 def list_entries(source: Path, hidden: Set[Path]) -> list[Entry]:
     """Lists the file, or the folder with all in it but the contents of `hidden`, without reading any file.
 
-    Raises CannotSend and OSError.
+    A missing source counts as an empty folder. Raises CannotSend and OSError.
     """
-    entries = [(source, source.stat())]
+    entries = [(source, source.stat() if source.exists() else _EMPTY_FOLDER)]
     size = entries[0][1].st_size
     for path, found in _walk(source, hidden) if source.is_dir() else ():
         if stat.S_ISLNK(found.st_mode):

@@ -11,7 +11,9 @@ import os
 import re
 import stat
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -27,6 +29,8 @@ from swarmlet.compose.up.reader import Application
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
+LOCAL = "x-local"
+"""Marks a bind mount whose source is on this computer, wherever that is."""
 _DATA_TARGET = re.compile(r"/var/lib/[^/]+|.*/(data|uploads|storage|logs?|backups?)|/var/log/.*")
 _OF_THE_SYSTEM = re.compile(r"/(dev|etc|lib|proc|run|sys|tmp|var/run)(/.*)?|/")
 
@@ -61,9 +65,10 @@ class Mounts:
             for path in chosen.get(kind, ())
         }
         uses: dict[Path, list[Mount]] = {}
-        for mount in filter(self._is_local, (each for listed in mounts.values() for each in listed)):
+        inactive = (service.get("volumes", ()) for service in application.inactive.values())
+        for mount in filter(self._is_local, chain(*mounts.values(), *inactive)):
             uses.setdefault(Path(mount["source"]), []).append(mount)
-        self._data = {path: why for path in uses if (why := self._why_data(path, uses[path]))}
+        self._data = {path for path in uses if self._is_data(path, uses[path])}
         self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
         self._packed_bytes = 0
         self.volumes: dict[str, Any] = {}
@@ -84,7 +89,7 @@ class Mounts:
                     result = self._unchanged(mount)
                 elif source in self._data:
                     volumes.append(self._volume(mount))
-                    result = f"pinned volume {self._volume_name(source)}{self._data[source]}"
+                    result = self._describe_data(source)
                 else:
                     references, result = self._files(name, mount, user)
                     configs += references
@@ -101,7 +106,7 @@ class Mounts:
         """Whether the source is a path of this computer, not of the node."""
         source = mount.get("source", "")
         is_inside = self._directory.name and Path(source).is_relative_to(self._directory)
-        return mount["type"] == "bind" and bool(source in self._written or is_inside)
+        return mount["type"] == "bind" and bool(source in self._written or is_inside or mount.get(LOCAL))
 
     def _relative(self, path: Path) -> str:
         """The same on each computer that has the project."""
@@ -119,36 +124,40 @@ class Mounts:
     def _volume_name(self, path: Path) -> str:
         return object_name(f"{self._stack}_dir-{_slug(self._relative(path))}")
 
-    def _why_data(self, path: Path, uses: Sequence[Mount]) -> str:
-        """The end of the line that explains why the folder is data; empty if it is not."""
-        chosen, is_there = self._chosen.get(path), os.path.lexists(path)
-        if chosen == "files" or (is_there and not path.is_dir()):
-            return ""
-        if self._volume_name(path) in self._deployed.volumes:
-            return ", which keeps its data"
-        if not is_there:
-            is_made = all(use.get("bind", {}).get("create_host_path", True) for use in uses)
-            return ", new and empty: the folder does not exist here" if is_made or chosen else ""
+    def _is_data(self, path: Path, uses: Sequence[Mount]) -> bool:
+        """Whether the source becomes a volume. `uses` are its mounts in all services."""
+        if path in self._chosen:
+            return self._chosen[path] == "data"
         targets = [use.get("target", "") for use in uses if not use.get("read_only")]
-        is_candidate = bool(targets) and not self._directory.is_relative_to(path)
         try:
-            if (chosen or is_candidate) and folders.is_empty(path):
-                return ", new and empty"
-            is_data = (
-                is_candidate
-                and self._relative(path) not in self._deployed.sources
-                and (
-                    any(map(_DATA_TARGET.fullmatch, targets))
-                    or folders.is_written_by_container(path, self._directory)
-                )
+            if path.exists() and not path.is_dir():
+                return False
+            if self._volume_name(path) in self._deployed.volumes:
+                return True
+            if not targets or self._directory.is_relative_to(path):
+                return False
+            if not path.exists():
+                return all(map(_may_create, uses))
+            if folders.is_empty(path):
+                return True
+            return self._relative(path) not in self._deployed.sources and (
+                any(map(_DATA_TARGET.fullmatch, targets))
+                or folders.is_written_by_container(path, self._directory)
             )
         except OSError:
             # As with the folder of a database server, which only its own user may read.
-            is_data = is_candidate and not os.access(path, os.R_OK | os.X_OK)
-        if not (chosen or is_data):
-            return ""
-        advice = "" if chosen else f". If that is no data, list the folder below {EXTENSION}.files"
-        return f", new and empty: what the folder has here is NOT sent{advice}"
+            return bool(targets) and not os.access(path, os.R_OK | os.X_OK)
+
+    def _describe_data(self, path: Path) -> str:
+        name = self._volume_name(path)
+        line = f"pinned volume {name}, {'as it is' if name in self._deployed.volumes else 'new and empty'}"
+        if outer := next((each for each in path.parents if each in self._data), None):
+            line += f", apart from {self._volume_name(outer)}"
+        with suppress(OSError):
+            if not path.exists() or folders.is_empty(path):
+                return line
+        advice = "" if path in self._chosen else f" (if that is no data, list it below {EXTENSION}.files)"
+        return f"{line}. What the folder has here is NOT sent{advice}"
 
     def _volume(self, mount: Mount) -> Mount:
         name = self._volume_name(Path(mount["source"]))
@@ -168,13 +177,15 @@ class Mounts:
         name = declared.get("name") or f"{self._stack}_{source}"
         if not source:
             return "pinned volume without a name"
+        if declared.get("external") and name not in self._deployed.volumes:
+            return f"external volume {name}, which no node reports: it is made empty if it is missing"
         driver = pb.Driver(name=declared.get("driver"), options=declared.get("driver_opts"))
         return f"{'pinned volume' if is_local(driver) else 'volume'} {name}"
 
     def _files(self, service: str, mount: Mount, user: str) -> tuple[list[dict[str, Any]], str]:
         """The references to the configs that hold the source, and the line's end."""
         source, is_writable = Path(mount["source"]), not mount.get("read_only")
-        self._check_source(source, is_writable=is_writable)
+        self._check_source(source, mount)
         target = PurePosixPath(mount.get("target", ""))
         others = (PurePosixPath(each.get("target", "")) for each in self._mounts[service])
         covered = {source / other.relative_to(target) for other in others if target in other.parents}
@@ -195,13 +206,19 @@ class Mounts:
         common |= {"x-writable": True} if is_writable else {}
         count = sum(not stat.S_ISDIR(found.st_mode) for _, found in entries)
         line = f"{count} file{'s' * (count != 1)}, sent with the service"
+        if not source.exists():
+            line = "an empty folder, since it does not exist here"
+        if data := sorted(self._relative(path) for path in hidden - covered):
+            line += f", without the data in {', '.join(data)}"
         if is_writable:
             line += ". What a task writes there is lost when it is replaced"
         return [{**part, **common} for part in parts], line
 
-    def _check_source(self, source: Path, *, is_writable: bool) -> None:
+    def _check_source(self, source: Path, mount: Mount) -> None:
         if not source.exists():
-            raise CannotSend("does not exist")
+            if source.is_symlink() or not _may_create(mount):
+                raise CannotSend("does not exist")
+            return
         if not (source.is_dir() or source.is_file()):
             raise CannotSend("is a socket, pipe or device of this computer, which nodes cannot have")
         if self._chosen.get(source) == "files":
@@ -212,7 +229,7 @@ class Mounts:
             raise CannotSend(f"is a link that leads outside the project, to {real}: to send that, {allow}")
         if self._relative(source).startswith("~"):
             raise CannotSend(f"is in your home folder, not in the project: to send it to the nodes, {allow}")
-        if is_writable and source.is_file() and folders.is_database(source):
+        if not mount.get("read_only") and source.is_file() and folders.is_database(source):
             raise CannotSend("is a database, whose changes would be lost: mount an empty folder for it")
 
     def _pack(
@@ -244,6 +261,10 @@ class Mounts:
             details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
             parts.append({"source": f"/{config}", **details})
         return parts, entries
+
+
+def _may_create(mount: Mount) -> bool:
+    return bool(mount.get("bind", {}).get("create_host_path", True))
 
 
 def _slug(path: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -31,8 +31,8 @@ class Application:
     origin: Origin
     project: Project
     """With the selected services only."""
-    inactive: Set[str]
-    """The other services."""
+    inactive: Mapping[str, Any]
+    """The other services, by name."""
     written: Mapping[str, str]
     """By their absolute paths, the sources of mounts that the files give as relative ones, or with `~`."""
 
@@ -52,7 +52,8 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
     project = reader.project(content, files, origin.directory)
     for name, service in project.section("services").items():
         reader.read_env_files(project, name, service)
-    return Application(origin, project, every.keys() - active, reader.written)
+    inactive = {name: service for name, service in every.items() if name not in active}
+    return Application(origin, project, inactive, reader.written)
 
 
 @dataclass(frozen=True)

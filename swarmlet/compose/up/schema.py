@@ -118,6 +118,14 @@ class _SizeOrUnlimited(Size):
         return "-1" if value in (-1, "-1") else super().read(value, place)
 
 
+class _RestartCondition(Word):
+    """Compose also takes the words of `restart` here."""
+
+    def read(self, value: Any, place: Location) -> str:
+        synonyms = {"always": "any", "unless-stopped": "any", "no": "none"}
+        return super().read(synonyms.get(value, value) if isinstance(value, str) else value, place)
+
+
 class _DeviceCount(Integer):
     def read(self, value: Any, place: Location) -> int:
         return -1 if isinstance(value, str) and value.lower() == "all" else super().read(value, place)
@@ -192,6 +200,10 @@ _DEVICE_REQUEST = Record(
 _RESOURCES = _inner(schema.DEPLOY, "resources")
 _DEPLOY = _whole(
     schema.DEPLOY,
+    restart_policy=_whole(
+        _inner(schema.DEPLOY, "restart_policy"),
+        condition=_RestartCondition(("any", "on-failure", "none"), api="Condition"),
+    ),
     resources=_whole(
         _RESOURCES, reservations=_whole(_inner(_RESOURCES, "reservations"), devices=Items(_DEVICE_REQUEST))
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import stat
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
@@ -11,12 +12,13 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.host_access import parse_device, set_security_options
+from swarmlet.api.project_files import PART_BYTES
 from swarmlet.api.volumes import written_volumes
 from swarmlet.api.writers import single_writer_refusal
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
-from swarmlet.compose.up.mounts import Mount
+from swarmlet.compose.up.mounts import LOCAL, Mount
 from swarmlet.compose.up.schema import device_request
 from swarmlet.util.quantities import parse_bytes
 
@@ -40,6 +42,13 @@ def own_mounts(project: Project, name: str) -> list[Mount]:
             implied.append(_tmpfs(text, project.findings.ignored))
         except ValueError as error:
             project.refuse(("services", name, "tmpfs"), f"service {name}: invalid tmpfs {text}: {error}")
+    for kind, directory in (("configs", "/"), ("secrets", "/run/secrets")):
+        for reference in service.get(kind, ()):
+            if source := mounted_file(project, kind, reference):
+                target = posixpath.join(directory, reference.get("target") or reference["source"])
+                implied.append(
+                    {"type": "bind", "source": source, "target": target, "read_only": True, LOCAL: True}
+                )
     for mount in service.get("volumes", ()):
         if mount["type"] == "image":
             text = f"service {name}: a swarm cannot mount an image: copy its files in a Dockerfile"
@@ -49,6 +58,21 @@ def own_mounts(project: Project, name: str) -> list[Mount]:
             others = {"bind", "volume", "tmpfs"} - {mount["type"]}
             implied.append({key: value for key, value in mount.items() if key not in others})
     return by_target(implied)
+
+
+def mounted_file(project: Project, kind: str, reference: Mapping[str, Any]) -> str:
+    """The file of a secret or config if it must be sent as a mount; else empty.
+
+    Compose mounts these files, so they may be empty; those of configs also large, executable, or folders.
+    """
+    file: str = project.section(kind).get(reference["source"], {}).get("file", "")
+    try:
+        found = Path(file).stat()
+    except OSError:
+        return ""
+    is_empty = stat.S_ISREG(found.st_mode) and not found.st_size
+    is_special = kind == "configs" and (found.st_mode & 0o111 or found.st_size > PART_BYTES)
+    return file if (is_empty or is_special) and EXTENSION not in reference else ""
 
 
 def by_target(mounts: Sequence[Mount]) -> list[Mount]:
@@ -61,7 +85,7 @@ def _tmpfs(text: str, ignored: set[str]) -> Mount:
     target, _, listed = text.partition(":")
     options = dict(option.partition("=")[::2] for option in listed.split(",") if option)
     tmpfs: dict[str, Any] = {"exec": options.pop("exec", None) is not None}
-    if "size" in options:
+    if not options.get("size", "%").endswith("%"):
         tmpfs["size"] = str(parse_bytes(options.pop("size")))
     # Without its owner, the mode could keep the program out; the default lets everybody write.
     if "mode" in options and options.get("uid", "0") == options.get("gid", "0") == "0":
@@ -80,6 +104,8 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
         key: value and value.replace("{{", '{{"{{"}}')
         for key, value in service.get("environment", {}).items()
     }
+    for kind in ("configs", "secrets"):
+        service[kind] = [each for each in service.get(kind, ()) if not mounted_file(project, kind, each)]
     if service.get("entrypoint") == []:
         service["entrypoint"] = [""]
     if service.get("healthcheck", {}).get("disable"):
@@ -93,7 +119,9 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     if service.get("cpu_quota", 0) > 0:
         cpus = service["cpu_quota"] / (service.get("cpu_period") or _CPU_PERIOD)
         deploy.setdefault("resources", {}).setdefault("limits", {}).setdefault("cpus", f"{cpus:.3f}")
-    if architecture := "".join(service.get("platform", "").split("/")[1:2]):
+    architecture = "".join(service.get("platform", "").split("/")[1:2])
+    # Nodes with 32 bits report one of several names.
+    if architecture not in ("", "arm", "386"):
         constraint = f"node.platform.arch=={_ARCHITECTURES.get(architecture, architecture)}"
         deploy.setdefault("placement", {}).setdefault("constraints", []).append(constraint)
     if service.get("pull_policy") == "always" and "image" in service:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from swarmlet.compose.project import Project
@@ -16,6 +16,19 @@ _IGNORED = (
 _IGNORED_OF_ATTACHMENTS = (
     *("gw_priority", "interface_name", "ipv4_address", "ipv6_address", "link_local_ips", "mac_address"),
     "priority",
+)
+_ONLY_HERE = (
+    *(
+        "build",
+        "container_name",
+        "cpu_period",
+        "cpu_quota",
+        "deploy.resources.reservations.devices",
+        "devices",
+    ),
+    *("env_file.format", "gpus", "label_file", "links", "mem_swappiness", "memswap_limit", "network_mode"),
+    *("platform", "privileged", "pull_policy", "security_opt", "shm_size", "tmpfs", "use_api_socket"),
+    *("volumes.bind.create_host_path", "volumes.bind.recursive", "volumes.volume.labels", "volumes_from"),
 )
 _OWN_NAMESPACE = "each task has a namespace of its own"
 _NO_MODELS = "nodes run no models: run the model's server as a service"
@@ -60,6 +73,11 @@ def check_support(project: Project) -> list[str]:
     if any(network.get("enable_ipv4") is False for network in project.section("networks").values()):
         ignored.add("networks.enable_ipv4")
     return sorted(ignored | project.findings.ignored)
+
+
+def carried_out(keys: Iterable[str]) -> list[str]:
+    """Those of the keys that `stack deploy` ignores which `compose up` carries out."""
+    return sorted(set(keys).intersection(_ONLY_HERE))
 
 
 def _ignored(service: Mapping[str, Any]) -> Iterator[str]:

@@ -52,14 +52,14 @@ def translate(application: Application, deployed: Deployed) -> Translation:
     for key, written in services.items():
         service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
         service["volumes"], configs = mounts.translate(key, written.get("user", ""))
-        service["configs"] = [*written.get("configs", ()), *configs]
+        service["configs"] = [*service["configs"], *configs]
         service["depends_on"] = _dependencies(application, key)
     content = {
         "services": rewritten,
         "networks": _networks(project),
         "volumes": {**declared, **mounts.volumes},
-        "secrets": _used(project, "secrets"),
-        "configs": {**_used(project, "configs"), **mounts.configs},
+        "secrets": _used(project, "secrets", rewritten),
+        "configs": {**_used(project, "configs", rewritten), **mounts.configs},
     }
     project = replace(project, content=content)
     stack = convert(project, name)
@@ -158,10 +158,9 @@ def _networks(project: Project) -> dict[str, Any]:
     return found
 
 
-def _used(project: Project, kind: str) -> dict[str, Any]:
+def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str, Any]:
     """The secrets or configs that services get; Compose does not read the others."""
-    services = project.section("services").values()
-    used = {reference["source"] for service in services for reference in service.get(kind, ())}
+    used = {reference["source"] for service in services.values() for reference in service[kind]}
     return {
         key: each if each.get("external") else {**each, "name": object_name(project.name_of(kind, key))}
         for key, each in project.section(kind).items()

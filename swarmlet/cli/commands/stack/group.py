@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +23,7 @@ from swarmlet.cli.values import natural_key
 from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
 
 if TYPE_CHECKING:
-    from swarmlet.compose.project import Source
+    from swarmlet.compose.project import Project, Source
 
 _STANDARD_INPUT = "-"
 _FILES = click.option(
@@ -106,7 +106,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         desired = convert(project, name)
         validate(project, desired)
     finally:
-        warn(project.warnings)
+        warn([*project.warnings, *_compose_hints(project, options)])
     deploy_stack(options.connect(), desired, given)
 
 
@@ -185,6 +185,19 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 
     names = [_stack_name(name) for name in args]
     remove_stacks(options.connect(), names, wait_timeout, detach=detach)
+
+
+def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
+    """Warnings about what `compose up` would carry out."""
+    from swarmlet.compose.up.support import carried_out
+
+    if keys := carried_out(project.findings.ignored):
+        yield f'"swarmlet compose up" carries out what a stack ignores: {", ".join(keys)}'
+    if project.findings.relative_mounts and options.choose()[0].startswith("ssh://"):
+        yield (
+            f"the relative mounts {', '.join(sorted(project.findings.relative_mounts))} become paths of this "
+            'computer, which the nodes may not have: "swarmlet compose up" sends such files to them'
+        )
 
 
 def _stack_name(text: str) -> str:
