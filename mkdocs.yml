@@ -37,6 +37,7 @@ nav:
       - Backups: backups.md
       - Jobs: jobs.md
       - Secrets and configs: secrets.md
+      - Compose projects: compose.md
       - Stacks: stacks.md
       - Deployments: deployments.md
   - Network:

@@ -221,7 +221,7 @@ EXTRAS = Record(
         "restart_max_delay": Duration(api="MaxDelay"),
         "routes": Routes(Route(), api="Routes"),
         "pin_volumes": Flag(api="PinVolumes"),
-        "single_writer": Flag(api="SingleWriter"),
+        "single_writer": Switch(api="SingleWriter"),
         "sticky_volumes": Flag(api="StickyVolumes"),
         "sticky_wait": Duration(api="StickyWait"),
     }

@@ -220,6 +220,8 @@ _MOUNT = _whole(
 )
 _DEVICE = Record({"source": Text(), "target": Text(), "permissions": Text()}, required=("source",))
 _ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
+# Volumes are pinned by default here, so false has a meaning.
+_EXTRAS = _whole(schema.EXTRAS, pin_volumes=Switch())
 _SERVICE = _whole(
     schema.SERVICE,
     **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), _Unique(Text())),
@@ -228,6 +230,7 @@ _SERVICE = _whole(
     **dict.fromkeys(("cpu_period", "cpu_quota"), Integer(least=-1)),
     **dict.fromkeys(("privileged", "use_api_socket"), Flag()),
     **dict.fromkeys(("command", "entrypoint"), _Command()),
+    **{schema.EXTENSION: _EXTRAS},
     build=BUILD,
     deploy=_DEPLOY,
     devices=_Unique(TextOr(_DEVICE, _short_device), lambda device: device.get("target", device["source"])),

@@ -1,0 +1,118 @@
+"""`swarmlet compose` against the real Control."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.compose.export import describe
+from swarmlet.engineapi.preserve_fields import preserve_fields
+from tests.unit.compose.up.projects import write
+
+SHOP = """
+name: shop
+services:
+  web: {image: web, volumes: ["./site:/site"], depends_on: [db]}
+  db: {image: db, volumes: ["./state:/state"], shm_size: 1g}
+  debug: {image: debug, profiles: [debug]}
+"""
+
+
+@pytest.fixture
+def shop(cluster):
+    write(Path(), {"compose.yaml": SHOP, "site/index.html": "one"})
+    result = cluster.run("compose", "up")
+    assert result.exit_code == 0, result.output
+    return cluster
+
+
+def test_only_a_changed_file_makes_a_deployment(shop):
+    before = shop.versions()
+    assert shop.run("compose", "up").exit_code == 0
+    assert shop.versions() == before
+
+    Path("site/index.html").write_text("two")
+    preview = shop.run("compose", "up", "--dry-run", "--exit-code")
+    assert (preview.exit_code, shop.versions()) == (2, before), preview.output
+
+    assert shop.run("compose", "up").exit_code == 0
+    assert [shop.service(f"shop_{key}").spec_version.index > 1 for key in ("web", "db")] == [True, False]
+
+
+def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
+    before = shop.versions()
+    write(Path(), {"state/rows": "local"})
+
+    result = shop.run("compose", "up")
+
+    assert "pinned volume shop_dir-state, as it is. What the folder has here is NOT sent" in result.stdout
+    assert shop.versions() == before
+
+
+def test_folder_that_cannot_be_sent_changes_nothing(shop):
+    before = shop.versions()
+    Path("site/link").symlink_to("/etc")
+    Path("compose.yaml").write_text(SHOP.replace("image: db", "image: db:2"))
+
+    result = shop.run("compose", "up")
+
+    assert (result.exit_code, shop.versions()) == (1, before)
+    assert "./site has a link that leads outside of it (link -> /etc)" in result.stderr
+
+
+def test_orphans_are_only_services_that_no_file_has(shop):
+    shop.run("compose", "--profile", "debug", "up")
+    Path("compose.yaml").write_text(SHOP.replace("  web:", "  www:"))
+
+    assert "Found orphan services (shop_web)" in shop.run("compose", "up").stderr
+    shop.run("compose", "up", "--remove-orphans", "db")
+
+    assert {each.spec.name for each in shop.view.services} == {"shop_db", "shop_debug", "shop_www"}
+
+
+def test_ps_and_down_need_no_file_with_a_name(shop):
+    Path("compose.yaml").unlink()
+
+    assert "no configuration file provided" in shop.run("compose", "ps").stderr
+    assert shop.run("compose", "-p", "shop", "ps", "--format", "{{.Name}}", "db").stdout == "shop_db.1\n"
+    assert "no such service in project shop: wbe" in shop.run("compose", "-p", "shop", "logs", "wbe").stderr
+    assert "Keeping volume shop_dir-state" in shop.run("compose", "-p", "shop", "down").stdout
+    assert not shop.versions()
+
+
+def test_stack_deploy_names_what_compose_up_would_carry_out(cluster):
+    write(Path(), {"compose.yaml": SHOP})
+
+    result = cluster.run("stack", "deploy", "-c", "compose.yaml", "shop")
+
+    assert '"swarmlet compose up" carries out what a stack ignores: shm_size\n' in result.stderr
+    assert "relative" not in result.stderr
+    assert [m.type for m in cluster.service("shop_db").spec.task_template.container_spec.mounts] == [
+        pb.MOUNT_TYPE_BIND
+    ]
+
+
+def test_stack_deploy_warns_of_relative_mounts_over_ssh(cluster):
+    # The undefined network ends the command before it connects.
+    write(Path(), {"a.yml": "services: {web: {image: a, volumes: [./a:/a], networks: [gone]}}"})
+
+    result = cluster.run("-H", "ssh://127.0.0.1:1", "stack", "deploy", "-c", "a.yml", "shop")
+
+    assert "the relative mounts ./a become paths of this computer" in result.stderr
+
+
+def test_sent_folder_survives_an_export_and_an_update_by_docker(shop):
+    spec = shop.service("shop_web").spec
+    sent = list(spec.task_template.container_spec.configs)
+    view = shop.view
+    Path("a.yml").write_text(describe("shop", [*view.services], [*view.networks], [*view.configs]))
+    by_docker = pb.ServiceSpec.FromString(spec.SerializeToString())
+    for field in ("archive_part", "writable"):
+        by_docker.task_template.container_spec.configs[0].file.ClearField(field)
+
+    preserve_fields(by_docker, spec, (1, 52))
+    result = shop.run("stack", "deploy", "-c", "a.yml", "shop")
+
+    assert by_docker == spec
+    assert result.exit_code == 0, result.output
+    assert list(shop.service("shop_web").spec.task_template.container_spec.configs) == sent
