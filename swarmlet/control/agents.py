@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import Protocol, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.store.tables import Tables
 from swarmlet.util.task_set import cancel
 
@@ -19,6 +19,10 @@ RETRY_SECONDS = 1.0
 """The pause after an error: a node that refuses does so at once, and perhaps for long."""
 
 N = TypeVar("N", pb.NodeDiskUsage, pb.NodePruned)
+
+
+class TransientError(FailedPrecondition):
+    """A node, task or volume cannot be reached at the moment; the same operation may succeed later."""
 
 
 class AgentCaller(Protocol):

@@ -16,11 +16,11 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving
-from swarmlet.control.agents import AgentCaller
+from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.resources.volume_calls import call_node, complete_call
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
@@ -33,6 +33,7 @@ from swarmlet.util.task_set import TaskSet, first_of
 
 PROGRESS_SECONDS = 0.5
 RETRY_SECONDS = 1.0
+ATTEMPTS_MAX = 3
 
 log = structlog.get_logger(__name__)
 
@@ -76,7 +77,7 @@ class _Move:
 
     async def run(self) -> None:
         try:
-            for ended in await first_of(self._prepare_target(), self._report()):
+            for ended in await first_of(self._prepare_with_retries(), self._report()):
                 ended.result()
             await self._store.update(self._finish)
             log.info("volume moved", volume=self._key.name, to=self._store.view.hostname(self._target))
@@ -87,6 +88,15 @@ class _Move:
         except Exception as error:
             log.exception("a move failed", volume=self._key.name)
             await self._give_up(f"internal error ({type(error).__name__}); see the leader's log")
+
+    async def _prepare_with_retries(self) -> None:
+        """Begins again if a node loses its session, as a busy one may, above all under a new leader."""
+        for _ in range(ATTEMPTS_MAX - 1):
+            try:
+                return await self._prepare_target()
+            except TransientError as error:
+                log.warning("move interrupted", volume=self._key.name, reason=error.message)
+        return await self._prepare_target()
 
     async def _prepare_target(self) -> None:
         """Does everything that comes before the claim moves."""
@@ -104,7 +114,7 @@ class _Move:
             await complete_call(view, self._agents, self._source, pb.VolumeCall(name=name, mark=mark))
 
     async def _copy(self) -> None:
-        self._state = pb.VOLUME_MOVE_STATE_COPYING
+        self._state, self._copied_bytes = pb.VOLUME_MOVE_STATE_COPYING, 0
         inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         for ended in await first_of(self._read(inputs, checksum), self._write(inputs, checksum)):
@@ -179,7 +189,9 @@ class _Move:
 
         while True:
             await asyncio.sleep(PROGRESS_SECONDS)
-            await self._store.update(report)
+            # The copy may keep the managers' disks so busy that a write times out.
+            with suppress(Unavailable, UnknownOutcome):
+                await self._store.update(report)
 
     def _finish(self, tx: Transaction) -> None:
         claim, node = self._current(tx), tx.get(pb.Node, self._target)

@@ -43,7 +43,7 @@ class BackupJob(NamedTuple):
             return "overdue"
         if status.HasField("queued_at"):
             return "queued"
-        return "ok" if status.runs else "scheduled"
+        return "ok" if status.HasField("last_success") else "scheduled"
 
     def is_overdue(self, now: datetime) -> bool:
         """Whether a scheduled run should have succeeded by now. One that is running has a timeout."""

@@ -438,10 +438,13 @@ class BackupStatus(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     DUE_AT_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
     runs: _builtins.int
     """The number of runs that have ended, and why the last one has failed."""
     error: _builtins.str
     size_bytes: _builtins.int
+    repository: _builtins.str
+    """The repository of the last successful run."""
     @_builtins.property
     def next_run(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -484,10 +487,11 @@ class BackupStatus(_message.Message):
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         due_at: _timestamp_pb2.Timestamp | None = ...,
         schedule: _specs_pb2.Schedule | None = ...,
+        repository: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "schedule", b"schedule", "started_at", b"started_at", "stopped_until", b"stopped_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "repository", b"repository", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.privileges import requested_privileges
 from swarmlet.api.taskstate import is_occupying, is_terminal, is_to_run
 from swarmlet.api.writers import rerun_refusal, rerun_warning
-from swarmlet.control.agents import AgentCaller
+from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
 from swarmlet.control.validation.privileges import check_privileges
 from swarmlet.store.one_off import one_off_task, override, place
@@ -158,7 +158,7 @@ class Runs:
             while True:
                 task = view.tasks.get(task_id)
                 if task is None or not is_to_run(task.desired_state):
-                    raise FailedPrecondition("the task was stopped before it started")
+                    raise TransientError("the task was stopped before it started")
                 status, node = task.status, view.nodes.get(task.node_id)
                 is_assigned = status.state >= pb.TASK_STATE_ASSIGNED
                 if status.state == pb.TASK_STATE_READY:
@@ -166,9 +166,7 @@ class Runs:
                 if is_terminal(status.state) or (not is_assigned and status.err and clock() >= deadline):
                     raise FailedPrecondition(f"cannot start {task.name}: {status.err or status.message}")
                 if is_assigned and (node is None or node.status.state == pb.NODE_STATE_DOWN):
-                    raise FailedPrecondition(
-                        f"cannot start {task.name}: {view.hostname(task.node_id)} is down"
-                    )
+                    raise TransientError(f"cannot start {task.name}: {view.hostname(task.node_id)} is down")
                 with suppress(WatchOverflow, TimeoutError):
                     async with asyncio.timeout_at(deadline if clock() < deadline else None):
                         await watcher.next()
@@ -184,7 +182,7 @@ class Runs:
                     yield response.exec
         except Unavailable as error:
             hostname = self._store.view.hostname(task.node_id)
-            raise FailedPrecondition(f"node {hostname} of task {task.name}: {error}") from error
+            raise TransientError(f"node {hostname} of task {task.name}: {error}") from error
 
     async def remove_abandoned(self) -> None:
         """Removes the tasks whose client is gone. A job of the leader: raises the store's errors."""

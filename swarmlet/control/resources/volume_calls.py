@@ -6,10 +6,10 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.volumes import VolumeKey
-from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -32,7 +32,8 @@ async def call_node(
             async for response in responses:
                 yield response.volume
     except SwarmletError as error:
-        raise FailedPrecondition(f"node {view.hostname(node_id)}: {error}") from error
+        kind = TransientError if isinstance(error, Unavailable) else FailedPrecondition
+        raise kind(f"node {view.hostname(node_id)}: {error}") from error
 
 
 async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: pb.VolumeCall) -> None:

@@ -1,4 +1,4 @@
-"""Which volumes a service's backup reads, and on which nodes. Pure."""
+"""Which volumes or which task a service's backup reads, and on which nodes. Pure."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.api.volumes import VolumeKey, is_moving, volume_keys
+from swarmlet.control.agents import TransientError
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claim_of, claimed_keys, is_superseded
+from swarmlet.store.volumes import claim_of, claimed_keys, is_serving, is_superseded
 
 
 class VolumeCopy(NamedTuple):
@@ -43,19 +44,39 @@ def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCo
     ]
 
 
+def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
+    """The task in which the service's backup command runs; None if no task serves."""
+    tasks = view.tasks.find("service", service.id)
+    serving = (task for task in tasks if is_desired_up(task) and is_serving(view, task))
+    return min(serving, key=lambda each: (each.slot, each.node_id), default=None)
+
+
+def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
+    """Whether a move or the start of a task has to end before the service can be backed up."""
+    claims = (claim_of(view, copy.key) for copy in copies_of(view, service, now))
+    if any(claim is not None and is_moving(claim) for claim in claims):
+        return True
+    if not service.spec.backup.command or dump_task(view, service) is not None:
+        return False
+    return any(
+        is_desired_up(task) and not is_running(task) and (task.node_id or not task.status.err)
+        for task in view.tasks.find("service", service.id)
+    )
+
+
 def check_readable(view: Tables, copy: VolumeCopy) -> None:
     """Raises FailedPrecondition unless the node has the current data: engines create missing volumes."""
     name, node = copy.key.name, view.nodes.get(copy.node_id)
     claim = claim_of(view, copy.key)
     if claim is not None and is_moving(claim):
-        raise FailedPrecondition(f"volume {name} is being moved or restored")
+        raise TransientError(f"volume {name} is being moved or restored")
     if node is None:
         raise FailedPrecondition(
             f'it is not clear which node has the volume {name}: see "swarmlet volume ls"'
         )
     hostname = view.hostname(node.id)
     if node.status.state != pb.NODE_STATE_READY:
-        raise FailedPrecondition(f"{hostname}, which has the volume {name}, is down")
+        raise TransientError(f"{hostname}, which has the volume {name}, is down")
     if node.description.engine.runtime != "docker":
         raise FailedPrecondition(f"restic runs in a container, and {hostname} has no Docker Engine")
     if is_superseded(view, name, node):

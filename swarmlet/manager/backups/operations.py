@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -13,19 +14,23 @@ from swarmlet.api.backups import frames, layout
 from swarmlet.api.backups.jobs import DEFAULT_RETENTION
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
+from swarmlet.api.taskstate import is_desired_up
 from swarmlet.api.volumes import volume_keys
+from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
-from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of
+from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.store import Store
-from swarmlet.store.volumes import is_serving
+from swarmlet.store.watch import Change, WatchOverflow
 
 StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
 
 VOLUMES_SHOWN_MAX = 100
+TRANSITION_SECONDS_MAX = 120.0
+"""How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
 CHECKED_SHARE = "5%"
 """Of the data, chosen at random; the repository's structure is checked completely."""
 # Without pipefail, "pg_dumpall | gzip" would succeed whatever pg_dumpall does. Debian's sh lacks it.
@@ -38,6 +43,10 @@ _WITH_PIPEFAIL = (
 class Outcome(NamedTuple):
     size_bytes: int = 0
     volumes: Sequence[str] = ()
+
+
+class _TaskReplaced(TransientError):
+    """An update, a drain or a move has stopped the task during its dump."""
 
 
 class Operations:
@@ -54,8 +63,13 @@ class Operations:
 
     async def back_up_service(self, service: pb.Service, deadline: datetime) -> Outcome:
         """With `stop`, the service stays stopped until the caller stores the outcome, or the deadline."""
+        await self._until_settled(service)
         if service.spec.backup.command:
-            return await self._back_up_dump(service)
+            try:
+                return await self._back_up_dump(service)
+            except _TaskReplaced:
+                await self._until_settled(service)
+                return await self._back_up_dump(service)
         copies = copies_of(self._view, service, self._now())
         if service.spec.backup.stop:
             for copy in copies:
@@ -103,6 +117,13 @@ class Operations:
         await self._run(["check", "--quiet", f"--read-data-subset={CHECKED_SHARE}"])
         return Outcome()
 
+    async def _until_settled(self, service: pb.Service) -> None:
+        with self._store.watching(_is_task_or_claim) as watcher, suppress(TimeoutError):
+            async with asyncio.timeout(TRANSITION_SECONDS_MAX):
+                while is_in_transition(self._view, service, self._now()):
+                    with suppress(WatchOverflow):
+                        await watcher.next()
+
     async def _back_up_volume(self, service: pb.Service, copy: VolumeCopy) -> int:
         check_readable(self._view, copy)
         path = layout.volume_path(copy.key.name)
@@ -115,23 +136,25 @@ class Operations:
 
     async def _back_up_dump(self, service: pb.Service) -> Outcome:
         name = service.spec.name
-        serving = (
-            task for task in self._view.tasks.find("service", service.id) if is_serving(self._view, task)
-        )
-        task = min(serving, key=lambda each: (each.slot, each.node_id), default=None)
+        task = dump_task(self._view, service)
         if task is None:
-            raise FailedPrecondition(f"no task of {name} is running, so its backup command cannot run")
+            raise TransientError(f"no task of {name} is running, so its backup command cannot run")
         if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
             hostname = self._view.hostname(task.node_id)
             raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
         command = pb.ExecSpec(command=["sh", "-c", _WITH_PIPEFAIL, "sh", service.spec.backup.command])
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
-        size_bytes = await self._save(
-            layout.tags(layout.DUMP, service=name),
-            frames.backup_arguments(layout.dump_path(name)),
-            node_id=task.node_id,
-            inputs=lambda: [pipe],
-        )
+        try:
+            size_bytes = await self._save(
+                layout.tags(layout.DUMP, service=name),
+                frames.backup_arguments(layout.dump_path(name)),
+                node_id=task.node_id,
+                inputs=lambda: [pipe],
+            )
+        except ResticError as error:
+            if is_desired_up(self._view.tasks.get(task.id) or pb.Task(desired_state=pb.TASK_STATE_REMOVE)):
+                raise
+            raise _TaskReplaced(f"{name} was stopped during its backup command") from error
         return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])
 
     async def _save(self, tags: str, what: Sequence[str], **how: Any) -> int:
@@ -176,6 +199,10 @@ class Operations:
             else:
                 raise
         return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+
+
+def _is_task_or_claim(change: Change) -> bool:
+    return isinstance(change.current, (pb.Task, pb.VolumeClaim))
 
 
 def _summary(output: bytes) -> dict[str, Any]:

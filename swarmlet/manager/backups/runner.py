@@ -17,11 +17,12 @@ from swarmlet.api import pb
 from swarmlet.api.backups.jobs import CHECK, PRUNE, STATE, BackupJob, backup_jobs
 from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
 from swarmlet.api.jobs import next_run
+from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.restic import LOCKED, Restic, ResticError
 from swarmlet.manager.backups.operations import Operations, Outcome, StateSource
 from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
 from swarmlet.store.authors import acting_as, controller
-from swarmlet.store.backups import editing_status, job_of, queue_run
+from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import Change, WatchOverflow
@@ -30,7 +31,7 @@ from swarmlet.util.task_set import first_of
 
 TIMEOUT = timedelta(hours=6)
 STOPPED_TIMEOUT = timedelta(hours=1)
-LOCKED_RETRY = timedelta(minutes=10)
+RETRY_DELAY = timedelta(minutes=10)
 ERROR_LENGTH_MAX = 1_000
 
 log = structlog.get_logger(__name__)
@@ -64,7 +65,7 @@ class BackupRunner:
                 if job is not None and not are_paused(self._store.view):
                     wait = job.status.queued_at.ToDatetime(UTC) - self._now()
                     # No run is put off for longer: the clock of an earlier leader was ahead.
-                    if not timedelta(0) < wait <= LOCKED_RETRY:
+                    if not timedelta(0) < wait <= RETRY_DELAY:
                         return job
                     wait_seconds = min(wait.total_seconds(), WAIT_SECONDS_MAX)
                 with suppress(WatchOverflow, TimeoutError):
@@ -72,7 +73,7 @@ class BackupRunner:
                         await watcher.next()
 
     async def _run_job(self, job: BackupJob) -> None:
-        started_at = self._now()
+        started_at, repository = self._now(), repository_of(self._store.view).repository
         await self._store.update(partial(_start, job.key, started_at))
         finished = (await first_of(self._outcome(job), self._until_removed(job.key)))[0]
         outcome = finished.result()
@@ -80,7 +81,7 @@ class BackupRunner:
             log.warning("backup job failed", job=job.title, error=outcome.message)
         elif outcome is not None:
             log.info("backup job succeeded", job=job.title, bytes=outcome.size_bytes)
-        await self._store.update(partial(_finish, job.key, outcome, started_at, self._now()))
+        await self._store.update(partial(_finish, job.key, outcome, repository, started_at, self._now()))
 
     async def _outcome(self, job: BackupJob) -> Outcome | SwarmletError:
         service = self._store.view.services.get(job.key) or pb.Service()
@@ -135,7 +136,12 @@ def _start(key: str, now: datetime, tx: Transaction) -> None:
 
 
 def _finish(
-    key: str, outcome: Outcome | SwarmletError | None, started_at: datetime, now: datetime, tx: Transaction
+    key: str,
+    outcome: Outcome | SwarmletError | None,
+    repository: str,
+    started_at: datetime,
+    now: datetime,
+    tx: Transaction,
 ) -> None:
     job = job_of(tx.view, key)
     if job is None or outcome is None:
@@ -146,11 +152,12 @@ def _finish(
         status.runs += 1
         if isinstance(outcome, SwarmletError):
             status.error = outcome.message[:ERROR_LENGTH_MAX]
-            if isinstance(outcome, ResticError) and outcome.exit_code == LOCKED:
-                queue_run(status, now + LOCKED_RETRY)
+            is_locked = isinstance(outcome, ResticError) and outcome.exit_code == LOCKED
+            if is_locked or isinstance(outcome, TransientError):
+                queue_run(status, now + RETRY_DELAY)
             return
         status.error, status.size_bytes = "", outcome.size_bytes
-        status.volumes[:] = outcome.volumes
+        status.volumes[:], status.repository = outcome.volumes, repository
         status.last_success.FromDatetime(started_at)
         if job.schedule.cron:
             status.due_at.FromDatetime(next_run(job.schedule, now))

@@ -11,7 +11,7 @@ from swarmlet.api.backups.jobs import CLUSTER_JOBS, BackupJob, backup_jobs
 from swarmlet.api.jobs import next_run
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
 from swarmlet.manager.reconcile import Key, Plan, edit
-from swarmlet.store.backups import editing_status, job_of, queue_run
+from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -48,6 +48,8 @@ class BackupSchedules:
         if job is None:
             service = view.services.get(str(key))
             return Plan([_forget(service.id)] if service and service.HasField("backup_status") else [])
+        if job.status.repository not in ("", repository_of(view).repository):
+            return Plan([_forget_outcome(job.key, job.status.repository)])
         if are_paused(view) or not job.schedule.cron:
             return Plan()
         if _advanced(job, now) != job.status:
@@ -78,6 +80,15 @@ def _advance(tx: Transaction, key: str, now: datetime) -> None:
     if (job := job_of(tx.view, key)) is not None:
         with editing_status(tx, key) as status:
             status.CopyFrom(_advanced(job._replace(status=status), now))
+
+
+@edit
+def _forget_outcome(tx: Transaction, key: str, repository: str) -> None:
+    """Drops what the status says about an earlier repository: the present one lacks those snapshots."""
+    with editing_status(tx, key) as status:
+        if status.repository == repository:
+            for field in ("repository", "last_success", "size_bytes", "volumes"):
+                status.ClearField(field)
 
 
 @edit

@@ -10,11 +10,13 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.backups.jobs import service_job
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.volumes import VolumeKey
+from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
 from swarmlet.dashboard.view_model import ViewModel
 from swarmlet.manager.backups.copies import check_readable, copies_of
-from swarmlet.manager.backups.runner import LOCKED_RETRY, BackupRunner
+from swarmlet.manager.backups.runner import RETRY_DELAY, BackupRunner
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.store.backups import editing_status
@@ -38,6 +40,7 @@ def a_database(replicas=1, **policy):
 def a_host(name, *volumes, **fields):
     node = a_node(name, id=name, **fields)
     node.description.engine.runtime = "docker"
+    node.description.feature_level = BACKUPS_LEVEL
     node.description.volumes.names.extend(volumes)
     return node
 
@@ -86,6 +89,23 @@ def test_restored_swarm_queues_nothing_until_it_is_resumed(cluster):
     cluster.settle()
 
     assert status_of(cluster).HasField("queued_at")
+
+
+def test_success_in_another_repository_does_not_count(cluster):
+    def succeed(tx):
+        with editing_status(tx, cluster.service("db").id) as status:
+            status.runs, status.repository = 1, CONFIG.repository
+            status.last_success.FromDatetime(cluster.now)
+
+    cluster.commit(succeed)
+    cluster.settle()
+    assert service_job(cluster.service("db")).state(cluster.now) == "ok"
+
+    change_cluster(cluster, spec=pb.ClusterSpec(backup=pb.BackupConfig(repository="s3:s3.test/other")))
+    cluster.settle()
+
+    assert not status_of(cluster).HasField("last_success")
+    assert service_job(cluster.service("db")).state(cluster.now) == "scheduled"
 
 
 def stop_for(cluster, seconds):
@@ -165,7 +185,10 @@ def test_volume_that_may_be_the_wrong_one_is_not_read(nodes, error):
 
 
 class ScriptedRestic:
-    """Fails its first calls with the given exit codes; 0 succeeds, and None never ends."""
+    """Fails its first calls with the given exit codes; 0 succeeds, and None never ends.
+
+    An error in their place is raised.
+    """
 
     def __init__(self, *exit_codes):
         self.exit_codes, self.calls = list(exit_codes), []
@@ -175,6 +198,8 @@ class ScriptedRestic:
         exit_code = self.exit_codes.pop(0) if self.exit_codes else 0
         if exit_code is None:
             await asyncio.Future()
+        if isinstance(exit_code, Exception):
+            raise exit_code
         if exit_code:
             error = ResticError(f"status {exit_code}", exit_code)
             error.output = SUMMARY
@@ -183,9 +208,10 @@ class ScriptedRestic:
 
 
 @asynccontextmanager
-async def running(restic, service):
+async def running(restic, service, *others):
     secret = a_secret("backups", b"RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two")
-    store = make_store(a_cluster(spec=pb.ClusterSpec(backup=CONFIG)), service, secret, a_host("one", "data"))
+    cluster = a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
+    store = make_store(cluster, service, secret, a_host("one", "data"), *others)
 
     async def state(passphrase):
         return b"state"
@@ -233,7 +259,69 @@ async def test_locked_repository_is_reported_and_tried_again_later():
     status = await status_after_a_run(restic, queued())
 
     assert restic.calls == ["backup", "unlock", "backup"]
-    assert (status.error, status.queued_at.ToDatetime(UTC)) == ("status 11", NOW + LOCKED_RETRY)
+    assert (status.error, status.queued_at.ToDatetime(UTC)) == ("status 11", NOW + RETRY_DELAY)
+
+
+async def test_run_that_loses_its_node_is_reported_and_tried_again_later():
+    status = await status_after_a_run(ScriptedRestic(TransientError("disconnected")), queued())
+
+    assert (status.error, status.queued_at.ToDatetime(UTC)) == ("disconnected", NOW + RETRY_DELAY)
+
+
+async def edit(store, stored, **fields):
+    def change(tx):
+        with tx.edit(tx.get(type(stored), stored.id)) as changed:
+            changed.MergeFrom(type(stored)(**fields))
+
+    await store.update(change)
+
+
+async def status_after(store, service, change):
+    """The status after a run that has begun before the change."""
+    await until(store, lambda: not store.view.services.get(service.id).backup_status.HasField("queued_at"))
+    for _ in range(20):
+        await asyncio.sleep(0)
+    await change
+    await until(store, lambda: store.view.services.get(service.id).backup_status.runs)
+    return store.view.services.get(service.id).backup_status
+
+
+async def test_backup_waits_for_the_move_of_its_volume():
+    service, spec = queued(), pb.VolumeClaimSpec(name="data", replica=1, node_id="one")
+    claim = pb.VolumeClaim(id=VolumeKey("data").claim_id, spec=spec)
+    claim.move.state = pb.VOLUME_MOVE_STATE_COPYING
+
+    async with running(ScriptedRestic(), service, claim) as store:
+        done = pb.VolumeMove(state=pb.VOLUME_MOVE_STATE_DONE)
+        status = await status_after(store, service, edit(store, claim, move=done))
+
+    assert (status.error, status.repository) == ("", CONFIG.repository)
+
+
+async def test_dump_waits_for_a_task_that_starts():
+    service = queued(command="dump")
+    task = a_task(service, 1, pb.TASK_STATE_STARTING, node_id="one")
+
+    async with running(ScriptedRestic(), service, task) as store:
+        started = pb.TaskStatus(state=pb.TASK_STATE_RUNNING)
+        status = await status_after(store, service, edit(store, task, status=started))
+
+    assert status.error == ""
+
+
+async def test_dump_is_repeated_in_the_task_that_replaces_its_own():
+    service = queued(command="dump")
+    old, new = (a_task(service, slot, pb.TASK_STATE_RUNNING, node_id="one") for slot in (1, 2))
+
+    class Interrupted(ScriptedRestic):
+        async def run(self, args, **how):
+            await edit(store, old, desired_state=pb.TASK_STATE_SHUTDOWN)
+            return await super().run(args, **how)
+
+    async with running(Interrupted(1), service, old, new) as store:
+        status = await status_after(store, service, asyncio.sleep(0))
+
+    assert status.error == ""
 
 
 async def test_incomplete_snapshot_is_a_failure_and_loses_its_tags():

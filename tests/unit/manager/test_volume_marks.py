@@ -6,7 +6,7 @@ import random
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.volumes import VolumeKey, is_moving, reported_mark
 from swarmlet.control.bootstrap import alone_transaction
@@ -33,11 +33,13 @@ class Swarm:
             a_cluster(feature_level=VOLUME_SAFEGUARDS_LEVEL), a_new_host("a"), a_new_host("b")
         )
         self.store, self.view = self.desk.store, self.desk.store.view
-        self.calls = []
+        self.calls, self.errors = [], []
 
     async def call(self, node_id, request, inputs=None, *, seconds):
         call = request.volume
         self.calls.append((node_id, call.WhichOneof("operation"), self.claim.spec.node_id))
+        if self.errors:
+            raise self.errors.pop()
         if call.HasField("mark"):
             await self.edit(node_id, lambda node: node.description.volumes.superseded.append(call.mark))
         elif call.HasField("unmark"):
@@ -131,6 +133,23 @@ async def test_replacement_marks_the_source_before_the_claim_moves(swarm, target
     assert (swarm.claim.move.state, swarm.claim.spec.node_id) == (pb.VOLUME_MOVE_STATE_DONE, target)
     assert swarm.calls[: 1 + len(marks)] == [(target, "install", "a"), *marks]
     assert len(swarm.marked()) == len(marks)
+
+
+@pytest.mark.parametrize(
+    ("errors", "error"),
+    [
+        ([Unavailable("it was disconnected")] * 2, ""),
+        ([Unavailable("it was disconnected")] * 3, "node b: it was disconnected"),
+        ([FailedPrecondition("no room")], "node b: no room"),
+    ],
+)
+async def test_move_begins_again_when_a_node_loses_its_session(swarm, errors, error):
+    swarm.errors = list(errors)
+    await swarm.replace_on("b")
+
+    await swarm.until(lambda: not is_moving(swarm.claim))
+
+    assert (swarm.claim.move.error, swarm.claim.spec.node_id) == (error, "a" if error else "b")
 
 
 async def test_move_in_a_recovered_state_is_not_repeated():
