@@ -5,6 +5,8 @@ With `single_writer` that is refused. Without the setting it gets a warning; set
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from swarmlet.api import pb
 from swarmlet.api.volumes import describe_volumes, written_volumes
 
@@ -56,6 +58,20 @@ def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
         f"with {_concurrency(spec.mode)}, several tasks of service {spec.name} may write to the same local "
         f"{describe_volumes(names)}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica "
         f"its own. {_CHOICE}"
+    )
+
+
+def other_writer_warning(spec: pb.ServiceSpec, other: pb.ServiceSpec, names: Collection[str]) -> str:
+    """For two services that write to these volumes; empty unless one of them is a single writer."""
+    single, second = (other, spec) if other.task_template.placement.single_writer else (spec, other)
+    placement = second.task_template.placement
+    is_intended = placement.HasField("single_writer") and not placement.single_writer
+    if is_intended or not single.task_template.placement.single_writer:
+        return ""
+    return (
+        f"service {second.name} also writes to the local {describe_volumes(names)}, {_RISK}: its single "
+        f"writer is {single.name}. Mount it read-only, or say with --single-writer=false on {second.name} "
+        "that this is intended"
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
-from swarmlet.api.writers import second_writer_warning
+from swarmlet.api.writers import other_writer_warning, second_writer_warning
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
 
@@ -29,10 +29,15 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
 def sharing_warnings(
     view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None, others: Iterable[pb.ServiceSpec]
 ) -> Iterator[str]:
-    """One for each of the others with which the service begins to share a volume that may not be the same."""
+    """About each of the others with which the service begins to share a volume."""
     names = {name for name in _mounted(spec) - _mounted(before) if ".Service" not in name}
-    for other in others if names and _changes_nodes(spec) else ():
-        if other.name == spec.name or not _changes_nodes(other):
+    written = {name for name in _written(spec) - _written(before) if ".Service" not in name}
+    for other in others if names or written else ():
+        if other.name == spec.name:
+            continue
+        if both_write := written & _written(other):
+            yield from filter(None, [other_writer_warning(spec, other, both_write)])
+        if not _changes_nodes(spec) or not _changes_nodes(other):
             continue
         placements = [each.task_template.placement for each in (spec, other)]
         shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
@@ -99,6 +104,10 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
 def _mounted(spec: pb.ServiceSpec | None) -> set[str]:
     mounts = local_mounts(spec.task_template) if spec is not None else ()
     return {mount.source for mount in mounts}
+
+
+def _written(spec: pb.ServiceSpec | None) -> set[str]:
+    return set(written_volumes(spec.task_template) if spec is not None else ())
 
 
 def _changes_nodes(spec: pb.ServiceSpec) -> bool:

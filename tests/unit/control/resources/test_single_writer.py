@@ -92,6 +92,27 @@ async def test_single_writer_is_not_scaled_rolled_back_or_run_into_a_second_writ
     assert desk.store.view.all_objects() == before
 
 
+@pytest.mark.parametrize(
+    ("settings", "warns"),
+    [
+        ({}, True),
+        ({"single_writer": True}, True),
+        ({"single_writer": False}, False),
+        ({"read_only": True}, False),
+    ],
+    ids=str,
+)
+async def test_other_service_that_writes_to_a_single_writers_volume_gets_a_warning(desk, settings, warns):
+    database, other = a_spec(single_writer=True), a_spec(name="other", **settings)
+    announced = await previewed(desk, database, other)
+    await created(desk, database)
+
+    warnings = await warnings_of(desk, other)
+
+    assert ["other also writes to the local volume data" in each for each in warnings] == [True] * warns
+    assert set(warnings) <= set(announced)
+
+
 async def test_single_writer_waits_for_its_feature_level():
     with pytest.raises(FailedPrecondition, match="needs feature level 4"):
         await created(desk_with(level=3), a_spec(single_writer=True))
