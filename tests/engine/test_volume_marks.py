@@ -29,6 +29,22 @@ async def call(runtime, name, **operation):
     assert answers[-1].is_done
 
 
+@pytest.mark.parametrize(("placement", "is_kept"), [({}, True), ({"pin_volumes": False}, False)])
+async def test_written_volume_without_a_name_is_kept_unless_its_data_does_not_matter(
+    daemon, client, placement, is_kept
+):
+    task = make_task("sh", "-c", "echo row >/v/rows")
+    task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, target="/v")
+    task.spec.placement.MergeFrom(pb.Placement(**placement))
+    before = client.volumes()["Volumes"] or []
+    controller = await started(daemon(), task)
+    await controller.wait()
+
+    await controller.remove()
+
+    assert len(client.volumes()["Volumes"] or []) == len(before) + is_kept
+
+
 async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_unmarked(daemon):
     runtime = daemon()
     data, filled, kept = (f"{name}-{uuid.uuid4().hex[:8]}" for name in ("data", "filled", "kept"))

@@ -147,6 +147,9 @@ def test_files_of_an_earlier_time_come_back_and_the_present_ones_are_kept(shop):
     kept = output.split(f"volume rm --node {home} ")[1].split()[0]
     assert shop.on(home, f"docker run --rm -v {kept}:/old postgres-test:1 cat /old/photo") == "unsaved"
     assert "its oldest is of" in shop.restore("--at", "24h", "shop_uploads", fails=True)
+    assert f"volume restore --from {kept} shop_uploads" in output
+    shop.restore("--from", kept, "shop_uploads")
+    assert shop.web("cat /data/photo") == "unsaved"
     assert shop.leftovers() == []
 
 

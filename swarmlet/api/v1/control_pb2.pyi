@@ -1946,12 +1946,15 @@ class RestoreVolumeRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    KEPT_NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replica: _builtins.int
     node: _builtins.str
     """A reference, as in GetNodeRequest. Empty: the volume's node if it can run its tasks, else another."""
     origin: _builtins.str
     """As BackupSnapshot.node; empty: the hostname of `node`."""
+    kept_name: _builtins.str
+    """Instead of a backup: the volume in which an earlier restore has kept the former data."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp:
         """Absent: the newest snapshot."""
@@ -1964,10 +1967,11 @@ class RestoreVolumeRequest(_message.Message):
         node: _builtins.str = ...,
         at: _timestamp_pb2.Timestamp | None = ...,
         origin: _builtins.str = ...,
+        kept_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "name", b"name", "node", b"node", "origin", b"origin", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "kept_name", b"kept_name", "name", b"name", "node", b"node", "origin", b"origin", "replica", b"replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

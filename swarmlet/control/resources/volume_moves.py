@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator
-from datetime import datetime
+from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
@@ -111,6 +112,13 @@ def kept_name(name: str, now: datetime) -> str:
     """Returns the name for the data that a node had in a volume before it was replaced."""
     suffix = f".superseded-{now:%Y%m%d-%H%M%S}"
     return name[: NAME_LENGTH_MAX - len(suffix)] + suffix
+
+
+def is_kept_name(candidate: str, name: str) -> bool:
+    """Whether `kept_name` gives that candidate for this volume, at some time."""
+    return re.sub(r"\d{8}-\d{6}$", "20000101-000000", candidate) == kept_name(
+        name, datetime(2000, 1, 1, tzinfo=UTC)
+    )
 
 
 def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -> None:

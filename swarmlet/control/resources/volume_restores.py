@@ -37,11 +37,12 @@ from swarmlet.control.resources.clusters import the_cluster
 from swarmlet.control.resources.dump_loader import DumpLoader
 from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.runs import Runs
-from swarmlet.control.resources.volume_calls import call_node, complete_call
+from swarmlet.control.resources.volume_calls import call_node, complete_call, node_with
 from swarmlet.control.resources.volume_moves import (
     SPARE_BYTES,
     begin_replacement,
     check_replacement,
+    is_kept_name,
     kept_name,
 )
 from swarmlet.control.resources.volumes import check_not_moving, key_of
@@ -66,6 +67,12 @@ class _Plan:
     service: pb.Service | None
     is_claimed: bool
     """False for a copy that one node has for itself, as the tasks of a global service do."""
+    kept_name: str = ""
+    """The volume that has the data already, if it does not come from the snapshot."""
+
+    def source(self, key: VolumeKey) -> str:
+        """Returns the name of the volume whose data replaces that of `key`."""
+        return self.kept_name or _filled(key.name)
 
 
 @dataclass
@@ -85,6 +92,9 @@ class Restores:
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
         view, key = self.store.view, key_of(request.name, request.replica)
+        if request.kept_name:
+            yield await self._take_back(_plan_return(view, key, request, own_id))
+            return
         node = find_node(view, request.node, own_id=own_id) if request.node else None
         snapshots = await self.restic.snapshots("--host", the_cluster(view).id)
         plan = _plan(view, key, _choose_snapshot(view, key, snapshots, request, node), node, request.origin)
@@ -102,15 +112,33 @@ class Restores:
                 result = deepcopy(response)
                 result.warnings.extend(await self._fill(plan))
                 await self._until_unused(plan)
-                users = [task for each in plan.keys for task in users_of(view, each) if is_desired(task)]
-                result.service_ids.extend(sorted({task.service_id for task in users}))
-                result.kept.extend(await (self._replace(plan) if plan.is_claimed else self._install(plan)))
+                result.MergeFrom(await self._put_in_place(plan))
             finally:
                 self._filling -= names
                 with suppress(SwarmletError):
                     await to_the_end(self._clean_up(plan))
-        result.is_done = True
         yield result
+
+    async def _take_back(self, plan: _Plan) -> pb.RestoreVolumeResponse:
+        """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
+        view, (key,) = self.store.view, plan.keys
+        if not plan.is_claimed:
+            _check_unused(view, key, plan.node)
+        if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
+            raise NotFound(f"node {view.hostname(plan.node.id)} has no volume {plan.kept_name}")
+        result = await self._put_in_place(plan)
+        # It is empty now. After a move, the mover may have been first.
+        with suppress(SwarmletError):
+            removal = pb.VolumeCall(name=plan.kept_name, remove=True)
+            await complete_call(view, self.agents, plan.node.id, removal)
+        result.hostname, result.volumes[:] = view.hostname(plan.node.id), [key.name]
+        return result
+
+    async def _put_in_place(self, plan: _Plan) -> pb.RestoreVolumeResponse:
+        users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
+        kept = await (self._replace(plan) if plan.is_claimed else self._install(plan))
+        service_ids = sorted({task.service_id for task in users})
+        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids)
 
     async def _prepare(self, plan: _Plan) -> None:
         """Checks all that can be known before the data is read."""
@@ -155,7 +183,7 @@ class Restores:
             node = find_node(view, plan.node.id, own_id="")
             for key in plan.keys:
                 begin_replacement(
-                    tx, key, node, filled=_filled(key.name), operation_id=move_id, now=self.now()
+                    tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
                 )
 
         # If the client leaves now, the clean-up has to know whether the move has begun.
@@ -176,9 +204,12 @@ class Restores:
     async def _install(self, plan: _Plan) -> list[pb.Volume]:
         """Replaces a node's own copies, which have no claim. Returns those that are kept as superseded."""
         view, kept = self.store.view, []
-        for name in (key.name for key in plan.keys):
+        for key in plan.keys:
+            name = key.name
             mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
-            install = pb.VolumeInstall(filled=_filled(name), kept_as=kept_name(name, self.now()), mark=mark)
+            install = pb.VolumeInstall(
+                filled=plan.source(key), kept_as=kept_name(name, self.now()), mark=mark
+            )
             call = pb.VolumeCall(name=name, install=install)
             await to_the_end(complete_call(view, self.agents, plan.node.id, call))
             kept += await self._kept(plan.node.id, install.kept_as)
@@ -290,6 +321,23 @@ def _plan(
     if node is None and not is_claimed:
         raise InvalidArgument(f"each node has its own volume {key.name}: choose one with --node")
     return _Plan(snapshot, node or _choose_node(view, key), keys, service, is_claimed)
+
+
+def _plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, own_id: str) -> _Plan:
+    name = request.kept_name
+    if request.HasField("at") or request.origin:
+        raise InvalidArgument("--from takes no backup, so it cannot be combined with --at or --origin")
+    if not is_kept_name(name, key.name):
+        raise InvalidArgument(
+            f"--from needs the former data that a restore has kept, {key.name}.superseded-TIME in "
+            f'"swarmlet volume ls". For a copy on another node, use "swarmlet volume claim --force"'
+        )
+    node = find_node(view, node_with(view, name, request.node, own_id=own_id, uses_claim=False), own_id="")
+    if claims := view.volume_claims.find("name", name):
+        raise FailedPrecondition(
+            f"volume {name} is claimed on {claims[0].spec.hostname}, for use by its own name"
+        )
+    return _Plan(pb.BackupSnapshot(), node, [key], None, claim_of(view, key) is not None, name)
 
 
 def _written_keys(service: pb.Service) -> list[VolumeKey]:

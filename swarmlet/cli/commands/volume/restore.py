@@ -32,6 +32,13 @@ at_flag = click.option(
 
 @click.command("restore", cls=Command, usage="[OPTIONS] VOLUME", completes=names("volumes"))
 @at_flag
+@click.option(
+    "--from",
+    "kept_name",
+    metavar="volume",
+    default="",
+    help="Return to the former data that a restore has kept in this volume, instead of a backup",
+)
 @node_flag("The node that gets the data (default: the volume's, or another if that one is gone)")
 @click.option(
     "--origin",
@@ -53,6 +60,7 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     request = pb.RestoreVolumeRequest(
         name=args[0], replica=given["replica"], node=given["node"], origin=given["origin"], at=given["at"]
     )
+    request.kept_name = given["kept_name"]
     result = restore_volume(client, request)
     wait_for_users(client, result.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
 
@@ -87,4 +95,14 @@ def _print_result(result: pb.RestoreVolumeResponse) -> None:
     for name in result.volumes:
         click.echo(f"Volume {name} is restored on {result.hostname}.")
     for copy in result.kept:
-        click.echo(f"To remove the former data: swarmlet volume rm --node {copy.hostname} {copy.name}")
+        click.echo(f"Former data is kept in {copy.name} on {copy.hostname}.")
+        click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result)}")
+        click.echo(f"  To remove it:    swarmlet volume rm --node {copy.hostname} {copy.name}")
+
+
+def _return_command(copy: pb.Volume, result: pb.RestoreVolumeResponse) -> str:
+    if copy.name in result.volumes:
+        return f"claim --force {copy.name} {copy.hostname}"
+    shortened = copy.name.rpartition(".")[0]
+    name = min((each for each in result.volumes if each.startswith(shortened)), key=len)
+    return f"restore --from {copy.name} {name}"
