@@ -101,8 +101,13 @@ def problem(status: int, code: str, detail: str, *headers: tuple[str, str]) -> R
 
 
 @contextmanager
-def running_pebble(address: str = "127.0.0.1", *, http_port: int = 80) -> Iterator[Pebble]:
-    """It asks for challenges at `http_port`. Names have no address until `point`."""
+def running_pebble(
+    address: str = "127.0.0.1", *, http_port: int = 80, resolver: str = "", binding_keys: dict | None = None
+) -> Iterator[Pebble]:
+    """It asks for challenges at `http_port`. Names have no address until `point`.
+
+    `resolver` is another name server for it and the swarm. With `binding_keys`, accounts need one of them.
+    """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pebble-")))
         pebble, authority = Pebble(directory, address), an_authority()
@@ -115,7 +120,10 @@ def running_pebble(address: str = "127.0.0.1", *, http_port: int = 80) -> Iterat
             "certificate": str(identity),
             "privateKey": str(identity),
             "httpPort": http_port,
+            "externalAccountBindingRequired": bool(binding_keys),
+            "externalAccountMACKeys": binding_keys or {},
         }
+        own_resolver, pebble.resolver = pebble.resolver, resolver or pebble.resolver
         (directory / "config.json").write_text(json.dumps({"pebble": config}))
         off = [f"-{flag}=" for flag in ("defaultIPv4", "defaultIPv6", "http01", "https01", "tlsalpn01")]
         for command in (
@@ -123,7 +131,7 @@ def running_pebble(address: str = "127.0.0.1", *, http_port: int = 80) -> Iterat
                 "pebble-challtestsrv",
                 *off,
                 "-dns01",
-                pebble.resolver,
+                own_resolver,
                 f"-management=127.0.0.1:{ports['records']}",
             ],
             ["pebble", "-config", str(directory / "config.json"), "-dnsserver", pebble.resolver],

@@ -29,7 +29,7 @@ node's description says which level its version knows.
 3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
 4: secrets and configs that change with their services; single writers; backups of volumes.
    Options of routes, and trusted proxies.
-   Files of Compose projects. Pushed images.
+   Files of Compose projects. Pushed images. Wildcards, the DNS challenge, external account binding.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -44,6 +44,8 @@ DEFERRED_DATA_LEVEL = 4
 ROUTE_OPTIONS_LEVEL = 4
 PROJECT_FILES_LEVEL = 4
 PUSHED_IMAGES_LEVEL = 4
+DNS_CHALLENGE_LEVEL = 4
+"""Also external account binding, and routes for wildcards."""
 PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
 

@@ -11,6 +11,7 @@ EXPIRES_SOON = timedelta(days=14)
 """Or a sixth of the lifetime, if that is less: renewals begin with a third."""
 NO_ADDRESS = "has no address in DNS"
 """Follows the name in the error of its certificate."""
+NO_PROVIDER = 'a wildcard needs the DNS challenge: set a provider with "swarmlet swarm update --acme-dns"'
 
 
 class CertificateState(NamedTuple):

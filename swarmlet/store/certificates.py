@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.routes.spec import wildcard_of
 from swarmlet.store.tables import Tables
 
 
 def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
     """The certificate that serves a host name, or will once it has `issued`; None if there is none yet.
 
-    Those that users asked for come before the automatic one, and of them the one that lasts longest.
-    `host` is in lower case and ASCII.
+    Those that users asked for come before automatic ones, and of them the one that lasts longest. An
+    automatic wildcard comes before the name's own, but no name waits for one that has a problem.
+    `host` is in lower case and ASCII, and may be a wildcard.
     """
-    wildcard = "*." + host.partition(".")[2]
+    wildcard = wildcard_of(host)
     covering = [*view.certificates.find("covers", host), *view.certificates.find("covers", wildcard)]
     chosen = [certificate for certificate in covering if not certificate.spec.automatic]
     if chosen:
         return max(chosen, key=lambda c: (c.issued.not_after.seconds, c.spec.name))
-    return view.certificates.by_name(host)
+    own, shared = view.certificates.by_name(host), view.certificates.by_name(wildcard)
+    if shared is None or not shared.spec.automatic or shared.unreachable:
+        return own
+    if shared.HasField("issued") or (own is None and not shared.HasField("failure")):
+        return shared
+    return own
+
+
+def coverage_of(certificate: pb.Certificate) -> object:
+    """What `certificate_for` depends on, to tell whether a change of the certificate matters."""
+    is_wildcard = certificate.spec.name.startswith("*.")
+    problems = is_wildcard and (bool(certificate.unreachable), certificate.HasField("failure"))
+    return certificate.spec, certificate.issued.fingerprint, problems
 
 
 def challenge_thumbprint(view: Tables) -> str:

@@ -15,7 +15,8 @@ from swarmlet.lab import cluster, layout
 from tests.e2e.conftest import Commands, Daemons
 
 NOT_ON_WORKERS = re.compile(
-    r"(swarmlet\.(manager|raft|store|control|dashboard|compose|stacks?)|pysyncobj|cronsim|yaml)(\.|$)"
+    r"(swarmlet\.(manager|raft|store|control|dashboard|compose|stacks?)"
+    r"|pysyncobj|cronsim|yaml|lexicon|dns)(\.|$)"
 )
 SHARED = {
     # To serve the operations of managers with a refusal, on the local socket and to Docker's clients.

@@ -1,16 +1,19 @@
 """Certificates from a real authority, through Traefik on three managers. One lab; the tests run in order."""
 
+import base64
 import http.client
+import secrets
 import socket
 import ssl
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 from tests.certificates import a_leaf, an_authority
+from tests.knot import needs_knot, running_knot
 from tests.network.test_routes import WAIT_SECONDS, running_site
-from tests.pebble import machine_address, needs_pebble, running_pebble
+from tests.pebble import Response, machine_address, needs_pebble, running_pebble
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600), needs_pebble]
 
@@ -130,3 +133,69 @@ def test_next_leader_completes_the_order_of_one_that_has_died(site, pebble):
     assert pebble.orders.count(BLOG) == 1
     for node in site.addresses:
         assert "PRIVATE KEY" not in site.lab.layout.node(node).log.read_text()
+
+
+@pytest.mark.slow
+@needs_knot
+def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(tmp_path):
+    wildcard, name, admin = (f"{label}.home.example.com" for label in ("*", "photos", "admin"))
+    binding_key = base64.urlsafe_b64encode(secrets.token_bytes(32)).decode().rstrip("=")
+    with ExitStack() as stack:
+        site = stack.enter_context(running_site(tmp_path, managers=3, workers=0))
+        address = machine_address(site.addresses["manager1"])
+        # The zone has no address for these names.
+        knot = stack.enter_context(running_knot(address))
+        pebble = stack.enter_context(
+            running_pebble(address, resolver=knot.server, binding_keys={"ann": binding_key})
+        )
+        for secret, text in (("dns", knot.credentials), ("eab", binding_key)):
+            (tmp_path / secret).write_text(text)
+            site.swarmlet("secret", "create", secret, str(tmp_path / secret))
+        site.swarmlet(
+            *("swarm", "update", *pebble.flags, "--acme-dns", "ddns", "--acme-dns-secret", "dns"),
+            *("--acme-eab-kid", "ann", "--acme-eab-secret", "eab"),
+        )
+        leader, root = site.commands.leader(), pebble.root.read_text()
+        others = [node for node in site.addresses if node != leader]
+        answered, is_dead = threading.Event(), threading.Event()
+
+        def hold_the_challenge(path, forward):
+            if path.startswith("/chalZ/") and not answered.is_set():
+                answered.set()
+                is_dead.wait(WAIT_SECONDS)
+                return Response(502, [], b"")
+            return forward()
+
+        pebble.intercept = hold_the_challenge
+        site.create("any", "--detach", f"--route={wildcard}:8000", f"--constraint=node.hostname!={leader}")
+        assert answered.wait(WAIT_SECONDS)
+        site.commands.lab("kill", leader)
+        is_dead.set()
+        assert knot.texts() == ["_acme-challenge.home.example.com"]
+
+        first = served(site, name, root, others)
+        site.until(lambda: not knot.texts(), "no record is left")
+        site.swarmlet("certificate", "renew", wildcard)
+        site.until(lambda: served(site, name, root, others) != first, "the new certificate")
+        site.until(lambda: not knot.texts(), "no record is left")
+
+        node = others[0]
+        site.until_served(f"https://{name}/", "any", node)
+        site.create(
+            "admin", "--detach", f"--route={admin}/panel:8000", f"--constraint=node.hostname!={leader}"
+        )
+        site.until_served(f"https://{admin}/panel", "admin", node)
+        served(site, admin, root, others)
+        for host in (admin, admin.upper(), f"{admin}.", f"{admin}:443", f"{admin}.:443", f"{admin}.."):
+            for path in ("/", "/PANEL", "/panel"):
+                status, body = site.curl(f"https://{name}{path}", "-H", f"Host: {host}", node=node)
+                assert status == 404 or body.startswith("admin"), (host, path)
+        assert site.service_at(f"https://{name.upper()}/", node) == "any"
+        assert site.service_at(f"https://www.{name}/", node) == 404
+        assert site.service_at("https://home.example.com/", node) == 404
+        assert site.curl(f"http://{name}/", node=node)[0] == 301
+        assert pebble.orders == [wildcard] * 2
+        assert site.swarmlet("certificate", "ls", "-q").split() == [wildcard]
+        for each in site.addresses:
+            log = site.lab.layout.node(each).log.read_text()
+            assert knot.key not in log and binding_key not in log

@@ -7,7 +7,15 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
 
-from swarmlet.manager.certificates.outside import NameCheck, OrderError, OrderRejected, Outside, Progress
+from swarmlet.manager.certificates.outside import (
+    NameCheck,
+    NameServer,
+    OrderError,
+    OrderRejected,
+    Outside,
+    Progress,
+    ProviderError,
+)
 from tests.certificates import a_leaf, an_authority
 
 DIRECTORY = "https://acme-v02.api.letsencrypt.org/directory"
@@ -20,6 +28,37 @@ class Order:
     at: float
     steps: int = 0
     chain_pem: bytes = b""
+    by_dns: bool = False
+    lacks_record: bool = False
+
+
+class Dns:
+    """Is an `outside.DnsProvider`."""
+
+    def __init__(self) -> None:
+        self.token = "right"
+        self.propagation_seconds = 10.0
+        self.records: dict[tuple[str, str], float] = {}
+        """When each was created, by name and value."""
+
+    def serves(self, key):
+        return key in self.records and _time() >= self.records[key] + self.propagation_seconds
+
+    async def create(self, record, options, resolver):
+        self._authenticate(options)
+        await _in_thread(self.records.setdefault, (record.name, record.value), _time())
+        return [NameServer("192.0.2.53", 53)]
+
+    async def delete(self, record, options, resolver):
+        self._authenticate(options)
+        await _in_thread(self.records.pop, (record.name, record.value), None)
+
+    async def is_served(self, record, server):
+        return await _in_thread(self.serves, (record.name, record.value))
+
+    def _authenticate(self, options):
+        if options != {"auth_token": self.token}:
+            raise ProviderError("wrong token", is_sent=False)
 
 
 class Authority:
@@ -30,17 +69,18 @@ class Authority:
         self.checks: dict[str, NameCheck] = {}
         """What the leader finds; names that are missing reach the swarm."""
         self.unverifiable: set[str] = set()
-        """Names whose challenges fail."""
+        """Names whose HTTP challenges fail."""
         self.error: OrderError | None = None
         """Of every connection."""
         self.limits: dict[str, OrderError] = {}
         """Errors of new orders, by name."""
         self.renew_at: float | None = None
+        self.dns = Dns()
         self.orders: list[Order] = []
         self.connections: list[float] = []
 
     def outside(self) -> Outside:
-        return Outside(DIRECTORY, self._connect, self._check_name, _in_thread)
+        return Outside(DIRECTORY, self._connect, self._check_name, _in_thread, self.dns)
 
     def now(self) -> datetime:
         return self._epoch + timedelta(seconds=_time())
@@ -55,10 +95,19 @@ class Authority:
         self.orders.append(Order(name, _time()))
         return str(len(self.orders) - 1)
 
-    def advance(self, url, name, key_pem):
+    def dns_value(self, url):
+        return "" if self.orders[int(url)].steps else f"value-{url}"
+
+    def advance(self, url, name, key_pem, by_dns):
         order = self.orders[int(url)]
         order.steps += 1
-        if order.steps > 1 and name in self.unverifiable:
+        if order.steps == 1:
+            order.by_dns = by_dns
+        if order.steps == 2 and order.by_dns:
+            record = (f"_acme-challenge.{name.removeprefix('*.')}", f"value-{url}")
+            order.lacks_record = not self.dns.serves(record)
+        fails_http = name in self.unverifiable or name.startswith("*.")
+        if order.steps > 1 and (order.lacks_record if order.by_dns else fails_http):
             raise OrderRejected("could not verify the name")
         if order.steps == 2:
             order.chain_pem = a_leaf(name, issuer=self._root, key=key_pem, start=self.now()).pem
@@ -72,7 +121,7 @@ class Authority:
     def _root(self):
         return an_authority()
 
-    def _connect(self, settings, account_key_pem):
+    def _connect(self, settings, account_key_pem, binding_key):
         self.connections.append(_time())
         if self.error is not None:
             raise self.error

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -24,7 +25,7 @@ from swarmlet.agent.router.options import (
 from swarmlet.api import pb
 from swarmlet.api.routes.older_nodes import real_routes
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
-from swarmlet.api.routes.spec import route_name, target_in_endpoint
+from swarmlet.api.routes.spec import route_name, target_in_endpoint, wildcard_of
 from swarmlet.network.table import EndpointTable
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
@@ -69,16 +70,15 @@ def traefik_config(
     middlewares: Json = _MIDDLEWARES | recorded_routes(table)
     transports: Json = {"tasks": _TRANSPORT}
     options = OptionTranslator(table, access, routers, middlewares)
-    hosts = set()
+    hosts = _host_rules(route.host for service in table.services for route in real_routes(service))
     for service in table.services:
         tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, ingress_id)) if service.routes else []
         for route in real_routes(service):
             name = traefik_name(route)
-            options.add_route(route, _host_rule(route), _router(route, name))
+            options.add_route(route, hosts[route.host], _router(route, hosts[route.host], name))
             services[name] = _route_balancer(route, tasks, transports)
-            hosts.add(route.host)
     # One rule for all names: Traefik builds every rule again at every change.
-    is_routed = "HostRegexp(`^({})$`)".format("|".join(sorted(hosts)).replace(".", "[.]"))
+    is_routed = _any_host(hosts)
     if hosts:
         routers["http:redirect"] = _on_http(is_routed, 1, "to-https", "noop@internal")
         services[UNAVAILABLE] = _balancer([])
@@ -131,13 +131,30 @@ def _tasks(
                 yield endpoint, network.addresses[0].partition("/")[0]
 
 
-def _host_rule(route: pb.Route) -> str:
-    return f"Host(`{route.host}`)"
+def _host_rules(hosts: Iterable[str]) -> dict[str, str]:
+    """Returns the rule of each host.
+
+    A wildcard gets no request for a name with routes of its own, whatever its path: else it would serve
+    what the guards of these routes refuse.
+    """
+    rules = {host: f"Host(`{host}`)" for host in hosts}
+    below = defaultdict(list)
+    for host in rules:
+        below[wildcard_of(host)].append(host)
+    for wildcard in below.keys() & rules.keys():
+        exact = [host for host in below[wildcard] if host != wildcard]
+        rules[wildcard] = _any_host([wildcard]) + (f" && !{_any_host(exact)}" if exact else "")
+    return rules
 
 
-def _router(route: pb.Route, service: str) -> Json:
-    """The router of a route without its options."""
-    rule = _host_rule(route)
+def _any_host(hosts: Iterable[str]) -> str:
+    """Traefik matches the name in lower case, without its port, but with a final dot."""
+    pattern = "|".join(sorted(hosts)).replace(".", "[.]").replace("*", "[a-z0-9_-]+")
+    return f"HostRegexp(`^({pattern})[.]?$`)"
+
+
+def _router(route: pb.Route, rule: str, service: str) -> Json:
+    """The router of a route without its options. `rule` is that of its host."""
     if route.path:
         # A prefix alone would take /apiary for /api.
         rule += f" && (Path(`{route.path}`) || PathPrefix(`{route.path}/`))"

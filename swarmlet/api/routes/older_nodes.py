@@ -3,11 +3,14 @@
 All nodes get the same endpoint table. In it, such a route is followed by a placeholder with the same name
 and no port. Those nodes configure the last route of a name, so they respond 503, also where a shorter path
 would match. They still open the route's port in their own tasks, for the routers of other nodes.
+
+A wildcard would break their rules, so the table has "_" in place of its "*", and a placeholder.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 
 from swarmlet.api import pb
 
@@ -17,26 +20,36 @@ def with_placeholders(routes: Sequence[pb.Route]) -> Iterator[pb.Route]:
     # Such nodes would pass other spellings of a guarded path, like /ADMIN, on through a shorter route.
     guarded = {(route.host, route.target_port) for route in routes if is_guarded(route)}
     for route in routes:
-        yield route
-        if route.HasField("options") or (route.host, route.target_port) in guarded:
-            yield pb.Route(host=route.host, path=route.path)
+        yield (entered := _with_label(route, "*.", "_."))
+        if route.HasField("options") or (route.host, route.target_port) in guarded or entered is not route:
+            yield pb.Route(host=entered.host, path=route.path)
 
 
 def task_routes(own: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskRoutes:
     """Returns a task's `own` routes as the table has them, in an entry with `routes`."""
+    own = [*own, *(_with_label(route, "*.", "_.") for route in own if route.host.startswith("*."))]
     # Unless the task has the placeholders' port, such nodes look for its port by the route's name.
     return pb.TaskRoutes(routes=[*own, pb.Route()] if any(map(_is_placeholder, routes)) else own)
 
 
 def real_routes(service: pb.ServiceEndpoints) -> list[pb.Route]:
     """Returns the routes of an entry without their placeholders."""
-    return [route for route in service.routes if not _is_placeholder(route)]
+    return [_with_label(route, "_.", "*.") for route in service.routes if not _is_placeholder(route)]
 
 
 def is_guarded(route: pb.Route) -> bool:
     """Whether the route refuses some clients."""
     options = route.options
     return bool(options.basic_auth or options.allow or options.HasField("forward_auth"))
+
+
+def _with_label(route: pb.Route, old: str, new: str) -> pb.Route:
+    """Returns a copy whose host begins with `new` instead of `old`; if it does not, the route itself."""
+    if not route.host.startswith(old):
+        return route
+    changed = deepcopy(route)
+    changed.host = new + route.host.removeprefix(old)
+    return changed
 
 
 def _is_placeholder(route: pb.Route) -> bool:

@@ -43,9 +43,14 @@ def canonical_route(route: pb.Route) -> pb.Route:
 
 
 def canonical_host(text: str) -> str:
-    """In lower case and ASCII, as clients send it. Raises InvalidArgument."""
+    """In lower case and ASCII, as clients send it; or a wildcard for such names. Raises InvalidArgument."""
     if "*" in text:
-        raise invalid("host name", text, "routes have no wildcards; add a route for each name")
+        domain = text.removeprefix("*.")
+        domain = "" if "*" in domain else canonical_host(domain)
+        # Clients accept no certificate for *.com.
+        if "." not in domain or len(domain) > HOST_LENGTH_MAX - 2:
+            raise invalid("host name", text, "write a wildcard like *.example.com")
+        return f"*.{domain}"
     too_long = f"it has more than {HOST_LENGTH_MAX} characters"
     if len(text) > 2 * HOST_LENGTH_MAX:
         raise invalid("host name", text, too_long)
@@ -58,6 +63,11 @@ def canonical_host(text: str) -> str:
     if labels[-1].isdecimal():
         raise invalid("host name", text, "a route needs a name, not an address")
     return host
+
+
+def wildcard_of(host: str) -> str:
+    """The wildcard that covers a host name; for a wildcard, that is itself."""
+    return "*." + host.partition(".")[2]
 
 
 def route_name(route: pb.Route) -> str:

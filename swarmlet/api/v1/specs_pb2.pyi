@@ -2711,8 +2711,13 @@ class ACMEConfig(_message.Message):
     CA_CERT_FIELD_NUMBER: _builtins.int
     RESOLVER_FIELD_NUMBER: _builtins.int
     SKIP_CHECK_FIELD_NUMBER: _builtins.int
+    DNS_PROVIDER_FIELD_NUMBER: _builtins.int
+    DNS_SECRET_FIELD_NUMBER: _builtins.int
+    EAB_KEY_ID_FIELD_NUMBER: _builtins.int
+    EAB_SECRET_FIELD_NUMBER: _builtins.int
+    SECRET_VERSIONS_FIELD_NUMBER: _builtins.int
     email: _builtins.str
-    """Where the authority may write to."""
+    """The contact of the account at the authority."""
     directory_url: _builtins.str
     """Empty: Let's Encrypt."""
     ca_cert: _builtins.str
@@ -2721,6 +2726,16 @@ class ACMEConfig(_message.Message):
     """IP or IP:PORT of the name server that names are checked with; empty: the leader's own."""
     skip_check: _builtins.bool
     """Order without checking first that a name reaches the swarm."""
+    dns_provider: _builtins.str
+    """A provider of dns-lexicon, for the DNS challenge, and the name of the secret with its options."""
+    dns_secret: _builtins.str
+    eab_key_id: _builtins.str
+    """External account binding: the key's identifier, and the name of the secret with the key."""
+    eab_secret: _builtins.str
+    @_builtins.property
+    def secret_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of those secrets. Only in the issuer's copy, where new credentials count as new settings."""
+
     def __init__(
         self,
         *,
@@ -2729,10 +2744,15 @@ class ACMEConfig(_message.Message):
         ca_cert: _builtins.str = ...,
         resolver: _builtins.str = ...,
         skip_check: _builtins.bool = ...,
+        dns_provider: _builtins.str = ...,
+        dns_secret: _builtins.str = ...,
+        eab_key_id: _builtins.str = ...,
+        eab_secret: _builtins.str = ...,
+        secret_versions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_cert", b"ca_cert", "directory_url", b"directory_url", "email", b"email", "resolver", b"resolver", "skip_check", b"skip_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_cert", b"ca_cert", "directory_url", b"directory_url", "dns_provider", b"dns_provider", "dns_secret", b"dns_secret", "eab_key_id", b"eab_key_id", "eab_secret", b"eab_secret", "email", b"email", "resolver", b"resolver", "secret_versions", b"secret_versions", "skip_check", b"skip_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

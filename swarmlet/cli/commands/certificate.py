@@ -56,16 +56,34 @@ acme_flags = together(
         help='Where certificates of routes are ordered: a URL, "letsencrypt" (default) or '
         '"letsencrypt-staging"',
     ),
-    click.option("--acme-email", metavar="string", help="Address at which the ACME authority can reach you"),
     click.option(
-        "--acme-resolver", metavar="ip[:port]", help="Name server for that check (default: the leader's own)"
+        "--acme-email", metavar="string", help="Contact address, for ACME authorities that require one"
+    ),
+    click.option(
+        "--acme-resolver",
+        metavar="ip[:port]",
+        help="Name server for that check, and for finding zones (default: the leader's own)",
     ),
 )
 """Of `swarm init` and `swarm update`. An empty value takes a setting away."""
 
+acme_secret_flags = together(
+    click.option(
+        "--acme-dns",
+        metavar="provider",
+        help='DNS provider for the DNS challenge, such as "cloudflare", or "off"',
+    ),
+    click.option("--acme-dns-secret", metavar="secret", help="Secret with the credentials of --acme-dns"),
+    click.option(
+        "--acme-eab-kid", metavar="string", help='Key ID of the ACME external account binding, or "off"'
+    ),
+    click.option("--acme-eab-secret", metavar="secret", help="Secret with the HMAC key of --acme-eab-kid"),
+)
+"""Only of `swarm update`: a new swarm has no secrets."""
+
 
 def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of ACMEConfig that `acme_flags` have set. Raises CliError."""
+    """The fields of ACMEConfig that the flags above have set. Raises CliError."""
     from swarmlet.api.defaults import ACME_DIRECTORIES
 
     directory, check, ca_cert = given["acme_directory"], given["acme_check"], given["acme_ca_cert"]
@@ -76,6 +94,13 @@ def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
         "resolver": given["acme_resolver"],
         "skip_check": None if check is None else check == "off",
     }
+    for flag, field, secret in (
+        ("acme_dns", "dns_provider", "dns_secret"),
+        ("acme_eab_kid", "eab_key_id", "eab_secret"),
+    ):
+        is_off = given.get(flag) in ("", "off")
+        fields[field] = "" if is_off else given.get(flag)
+        fields[secret] = "" if is_off else given.get(f"acme_{secret}")
     return {name: value for name, value in fields.items() if value is not None}
 
 

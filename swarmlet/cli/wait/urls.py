@@ -9,7 +9,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.routes.spec import route_name
-from swarmlet.ca.certificate_state import NO_ADDRESS, state_of
+from swarmlet.ca.certificate_state import NO_ADDRESS, NO_PROVIDER, state_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.requests import warn
 
@@ -30,7 +30,7 @@ def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> N
 def expects_certificate(route: pb.RouteStatus) -> bool:
     """Whether the route's first certificate may come within seconds. A new router fails the first checks."""
     state = state_of(route.certificate, datetime.now(UTC))
-    return state.word == "pending" and NO_ADDRESS not in state.error
+    return state.word == "pending" and NO_ADDRESS not in state.error and state.error != NO_PROVIDER
 
 
 def _lacking(route: pb.RouteStatus) -> list[str]:

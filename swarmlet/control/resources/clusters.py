@@ -16,7 +16,7 @@ from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.base import ControlBase
 from swarmlet.control.resources.volumes import require_claims
-from swarmlet.control.validation.acme_settings import validate_acme
+from swarmlet.control.validation.acme_settings import check_acme_secrets, validate_acme
 from swarmlet.control.validation.backups import check_config
 from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.control.validation.route_options import check_proxies
@@ -51,6 +51,8 @@ class Clusters(ControlBase):
                     require_feature("--publish-ipv6", IPV6_PORTS_LEVEL, transaction.view.feature_level)
                 validate_cluster_changes(request.spec, current.spec)
                 check_proxies(transaction.view, request.spec.router)
+                if request.spec.acme != current.spec.acme:
+                    check_acme_secrets(transaction.view, request.spec.acme)
                 if request.spec.backup != current.spec.backup:
                     check_config(transaction.view, request.spec.backup)
                     # Shows at once whether the new settings work.

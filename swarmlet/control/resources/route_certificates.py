@@ -8,6 +8,7 @@ from datetime import UTC
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import ROUTES_LEVEL, require_feature
+from swarmlet.api.routes.spec import wildcard_of
 from swarmlet.ca.route_certificates import check_signable, parse_certificate
 from swarmlet.control.base import ControlBase
 from swarmlet.store.certificates import certificate_for, forget_attempt
@@ -86,10 +87,15 @@ class RouteCertificates(ControlBase):
     async def remove_certificate(self, request: pb.RemoveCertificateRequest) -> pb.RemoveCertificateResponse:
         def remove(transaction: Transaction) -> None:
             current = _named(transaction.view, request.name)
-            if current.spec.automatic and _served_by(transaction.view, current):
+            # Names that a wildcard only covers get certificates of their own.
+            if current.spec.automatic and current.spec.name in _served_by(transaction.view, current):
                 raise FailedPrecondition(
                     f"certificate {request.name} is in use by a route; "
                     f'"swarmlet certificate renew {request.name}" replaces it'
+                )
+            if any(not record.failures for record in current.challenge_records):
+                raise FailedPrecondition(
+                    f"the DNS record for {request.name} is not removed yet: try again shortly"
                 )
             transaction.delete(pb.Certificate, current.id)
 
@@ -110,7 +116,7 @@ def _served_by(view: Tables, certificate: pb.Certificate) -> list[str]:
 def _check_serves_the_same(view: Tables, current: pb.Certificate, names: list[str]) -> None:
     """A replacement must not take the certificate from a route by mistake."""
     for host in _served_by(view, current):
-        if host not in names and "*." + host.partition(".")[2] not in names:
+        if host not in names and wildcard_of(host) not in names:
             raise FailedPrecondition(
                 f"certificate {current.spec.name} serves {host}, and the new one does not; to replace it "
                 f'anyway, run "swarmlet certificate rm {current.spec.name}" first'

@@ -23,6 +23,7 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, in_turns
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.services import store_changed, with_spec
+from swarmlet.control.validation.acme_settings import check_acme_secret_change
 from swarmlet.control.validation.backups import check_secret_change
 from swarmlet.control.validation.secret_config_spec import (
     outside_stack,
@@ -143,6 +144,7 @@ class Payloads(ControlBase):
             name = find_named(table, reference).spec.name
             if table.kind == "secret":
                 check_secret_change(transaction.view, name, None)
+                check_acme_secret_change(transaction.view, name, None)
             versions = table.find("name", name)
             users = [u.spec.name for u in _users(transaction.view, table.kind, {v.id for v in versions})]
             users += _held_back_users(transaction.view, table.kind, versions) - set(users)
@@ -185,6 +187,7 @@ def _change(
         check_secret_change(transaction.view, latest.spec.name, latest.spec.data)
         if transaction.view.services.count("password_secret", latest.spec.name):
             read_passwords(latest.spec.name, latest.spec.data)
+        check_acme_secret_change(transaction.view, latest.spec.name, latest.spec.data)
     has_new_data = latest.spec.data != found.spec.data
     if request.from_stack:
         if has_new_data and found.changed_outside_stack and not request.force:

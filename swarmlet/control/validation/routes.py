@@ -9,7 +9,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import ROUTES_LEVEL, require_feature
+from swarmlet.api.features import DNS_CHALLENGE_LEVEL, ROUTES_LEVEL, require_feature
 from swarmlet.api.jobs import is_job
 from swarmlet.api.routes.router import ENTRY_POINTS, ROUTER_NAME
 from swarmlet.api.routes.spec import canonical_route, in_order, route_name
@@ -59,6 +59,8 @@ def check_routes(view: Tables, spec: pb.ServiceSpec) -> None:
             )
         return
     require_feature("a route", ROUTES_LEVEL, view.feature_level)
+    if any(route.host.startswith("*.") for route in spec.endpoint_spec.routes):
+        require_feature("a route for a wildcard", DNS_CHALLENGE_LEVEL, view.feature_level)
     if conflict := route_conflict(view, spec):
         raise InvalidArgument(conflict)
     check_options(view, spec)

@@ -135,7 +135,7 @@ class _Notifier:
         loop = asyncio.get_running_loop()
         leader = self._control.store.view.hostname(self._control.consensus.node_id)
         try:
-            await webhook.post(self._url, webhook.payload(self._cluster.id, leader, news))
+            await webhook.post(self._url, webhook.payload(self._cluster.id, leader, news, self._url))
         except webhook.PostFailed as error:
             pause = max(self._backoff.next_seconds(), min(error.retry_after_seconds, 3600))
             self._next_post_at = loop.time() + pause

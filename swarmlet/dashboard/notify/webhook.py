@@ -1,4 +1,4 @@
-"""One post of news about problems, in JSON that Slack, Discord and ntfy all take."""
+"""One post of news about problems, in JSON that Slack, Discord and ntfy all take, or for Teams."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -32,6 +33,7 @@ _HEADERS: Final = {
     "X-Message": "{{.message}}",
 }
 _NTFY_BYTES_MAX: Final = 4_000
+_TEAMS_DOMAINS: Final = (".logic.azure.com", ".logic.azure.us", ".powerplatform.com")
 
 
 class PostFailed(Exception):
@@ -42,7 +44,9 @@ class PostFailed(Exception):
         self.retry_after_seconds = retry_after_seconds
 
 
-def payload(cluster_id: str, leader: str, news: Sequence[pb.NotifiedProblem]) -> dict[str, Any]:
+def payload(
+    cluster_id: str, leader: str, news: Sequence[pb.NotifiedProblem], url: str = ""
+) -> dict[str, Any]:
     """Returns the body of a post. `leader` is a host name: people know it better than the swarm's id."""
     sender = f"Swarm {cluster_id[:12]}, led by {shortened(leader, 64)}"
     share = (TEXT_LENGTH_MAX - len(_code_block(sender))) // len(news) - 1
@@ -50,7 +54,10 @@ def payload(cluster_id: str, leader: str, news: Sequence[pb.NotifiedProblem]) ->
     text = f"{body}\n{sender}"
     counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
     summary = ", ".join(f"{n} {word} problem{'s' if n > 1 else ''}" for word, n in sorted(counts.items()))
+    is_teams = (urlsplit(url).hostname or "").endswith(_TEAMS_DOMAINS)
     return {
+        # Only for Teams: "attachments" means something else to Slack and Discord.
+        **(_adaptive_card(f"Swarmlet: {summary}", text) if is_teams else {}),
         # Slack. A task's error must not become markup, or a mention of everybody.
         "text": html.escape(text, quote=False),
         "mrkdwn": False,
@@ -94,6 +101,18 @@ async def post(url: str, body: dict[str, Any]) -> None:
     if not 200 <= status < 300:
         seconds = int(retry_after) if retry_after.isdecimal() and len(retry_after) < 9 else 0
         raise PostFailed(f"the server answered with status {status}", seconds)
+
+
+def _adaptive_card(title: str, text: str) -> dict[str, Any]:
+    """Returns a message for a workflow of Teams. Unlike a TextBlock, a TextRun is never read as Markdown."""
+    runs = [{"text": title, "weight": "Bolder"}, *({"text": line} for line in text.splitlines() if line)]
+    card = {
+        "type": "AdaptiveCard",
+        "version": "1.2",
+        "body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", **run}]} for run in runs],
+    }
+    attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+    return {"type": "message", "attachments": [attachment]}
 
 
 def _code_block(text: str) -> str:

@@ -22,7 +22,7 @@ export function ServiceRoutes({ service }) {
   const reasons = (row) => [Object.hasOwn(status.problems, row.name) && status.problems[row.name], state(row).error].filter(Boolean);
   const below = (row) => reasons(row).length > 0 && reasons(row).map((text) => html`<p class="reason">${text}</p>`);
   const columns = [
-    ["Route", (row) => html`<a href="https://${row.name}" target="_blank" rel="noreferrer">${row.name}</a>`],
+    ["Route", (row) => row.name.startsWith("*") ? row.name : html`<a href="https://${row.name}" target="_blank" rel="noreferrer">${row.name}</a>`],
     service.isRouter && ["Service", (row) => html`<a href=${href("services", row.service)}>${row.service.name}</a>`],
     ["Port", (row) => row.port, "wide"],
     ["Certificate", (row) => state(row) && html`<${State} is=${MARKS[state(row).word]}>${state(row).word} ${state(row).detail}<//>`],

@@ -38,23 +38,44 @@ _NONCE_ATTEMPTS = 4
 class AcmeSession:
     """Implements `outside.Session`."""
 
-    def __init__(self, settings: pb.ACMEConfig, account_key_pem: bytes) -> None:
+    def __init__(self, settings: pb.ACMEConfig, account_key_pem: bytes, binding_key: str) -> None:
         self._host = urlsplit(settings.directory_url).netloc
         self._key = JWK.load(account_key_pem)
         self._network = _Network(self._key, settings.ca_cert)
         with self._explained(is_about_one_name=False):
             directory = client.ClientV2.get_directory(settings.directory_url, self._network)
             self._client = client.ClientV2(directory, self._network)
-            if self._client.external_account_required():
-                raise OrderRejected(
-                    f"{self._host} requires an external account binding: use another authority"
-                )
-            self._orders_url = self._register(settings.email)
+            self._orders_url = self._register(settings.email, self._binding(settings.eab_key_id, binding_key))
 
-    def _register(self, email: str) -> str:
+    def _binding(self, key_id: str, key: str) -> dict[str, Any] | None:
+        """The external account binding for a new account. Some authorities accept its key only once."""
+        if not (key_id or self._client.external_account_required()) or self._has_account():
+            return None
+        if not key_id:
+            raise OrderRejected(
+                f"{self._host} requires an external account binding: "
+                'give it to "swarmlet swarm update --acme-eab-kid ID --acme-eab-secret NAME"'
+            )
+        directory = self._client.directory
+        return messages.ExternalAccountBinding.from_data(self._key.public_key(), key_id, key, directory)
+
+    def _has_account(self) -> bool:
+        try:
+            self._post(
+                self._client.directory["newAccount"], messages.NewRegistration(only_return_existing=True)
+            )
+        except messages.Error as error:
+            if error.code in ("accountDoesNotExist", "externalAccountRequired"):
+                return False
+            raise
+        return True
+
+    def _register(self, email: str, binding: dict[str, Any] | None) -> str:
         """Finds or creates the account; returns the URL of its list of orders, if it has one."""
         contact = (f"mailto:{email}",) if email else ()
-        registration = messages.NewRegistration(contact=contact, terms_of_service_agreed=True)
+        registration = messages.NewRegistration(
+            contact=contact, terms_of_service_agreed=True, external_account_binding=binding
+        )
         # `new_account` raises for an account that exists, and drops that URL.
         response = self._post(self._client.directory["newAccount"], registration)
         url, account = response.headers["Location"], response.json()
@@ -87,7 +108,15 @@ class AcmeSession:
         with self._explained():
             return str(self._client.new_order(crypto_util.make_csr(key_pem, [name])).uri)
 
-    def advance(self, url: str, name: str, key_pem: bytes) -> Progress:
+    def dns_value(self, url: str) -> str:
+        with self._explained():
+            order = messages.Order.from_json(self._post(url).json())
+            for each in order.authorizations if order.status == messages.STATUS_PENDING else ():
+                if (challenge := self._unanswered(each).get(challenges.DNS01)) is not None:
+                    return str(challenge.chall.validation(self._key))
+        return ""
+
+    def advance(self, url: str, name: str, key_pem: bytes, by_dns: bool) -> Progress:
         with self._explained():
             order = messages.Order.from_json(self._post(url).json())
             wait_seconds = self._retry_after() or POLL_SECONDS
@@ -98,22 +127,32 @@ class AcmeSession:
                 self._client.begin_finalization(messages.OrderResource(body=order, uri=url, csr_pem=csr_pem))
             elif order.status != messages.STATUS_PROCESSING:
                 for authorization_url in order.authorizations:
-                    self._authorize(authorization_url)
+                    self._authorize(authorization_url, by_dns)
             if order.status == messages.STATUS_INVALID:
                 raise OrderRejected(f"{self._host} has ended the order: {_detail(order.error)}")
             return Progress(wait_seconds=max(wait_seconds, self._retry_after() or 0))
 
-    def _authorize(self, url: str) -> None:
+    def _authorize(self, url: str, by_dns: bool) -> None:
+        if not (offered := self._unanswered(url)):
+            return
+        challenge = offered.get(challenges.DNS01 if by_dns else challenges.HTTP01)
+        if challenge is None:
+            raise OrderRejected(
+                f"{self._host} offers no {'DNS' if by_dns else 'HTTP'} challenge for the name"
+            )
+        self._client.answer_challenge(challenge, challenge.chall.response(self._key))
+
+    def _unanswered(self, url: str) -> dict[type, messages.ChallengeBody]:
+        """The challenges of an authorization by their kind; none once one of them has been answered."""
         authorization = messages.Authorization.from_json(self._post(url).json())
         if authorization.status == messages.STATUS_VALID:
-            return
-        http = next((c for c in authorization.challenges if isinstance(c.chall, challenges.HTTP01)), None)
+            return {}
         if authorization.status != messages.STATUS_PENDING:
-            raise OrderRejected(f"{self._host} could not verify the name: {_detail(http and http.error)}")
-        if http is None:
-            raise OrderRejected(f"{self._host} offers no HTTP challenge for the name")
-        if http.status == messages.STATUS_PENDING:
-            self._client.answer_challenge(http, http.chall.response(self._key))
+            error = next((each.error for each in authorization.challenges if each.error is not None), None)
+            raise OrderRejected(f"{self._host} could not verify the name: {_detail(error)}")
+        if any(each.status != messages.STATUS_PENDING for each in authorization.challenges):
+            return {}
+        return {type(each.chall): each for each in authorization.challenges}
 
     def renewal_time(self, chain_pem: bytes) -> tuple[float | None, float]:
         with self._explained():

@@ -22,10 +22,13 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
+from swarmlet.ca.certificate_state import NO_PROVIDER
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, root_digest
 from swarmlet.ca.route_certificates import parse_certificate, sign_with_root
 from swarmlet.manager.certificates import backoff
+from swarmlet.manager.certificates.dns_challenge import DnsChallenges, removal_at
+from swarmlet.manager.certificates.dns_provider import LexiconProvider
 from swarmlet.manager.certificates.lifecycle import CertificateLifecycle, acme_settings, source_for
 from swarmlet.manager.certificates.name_check import check_name
 from swarmlet.manager.certificates.outside import (
@@ -39,6 +42,7 @@ from swarmlet.manager.certificates.outside import (
     T,
 )
 from swarmlet.manager.reconcile import ReconcileLoop
+from swarmlet.store.acme_secrets import binding_key
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.certificates import forget_attempt
 from swarmlet.store.schedules import are_paused
@@ -67,16 +71,16 @@ _root_digest = lru_cache(maxsize=2)(root_digest)
 
 
 def real_outside(default_directory: str) -> Outside:
-    def connect(settings: pb.ACMEConfig, account_key_pem: bytes) -> Session:
+    def connect(settings: pb.ACMEConfig, account_key_pem: bytes, binding_key: str) -> Session:
         # In a thread, and only on leaders that order.
         from swarmlet.manager.certificates.acme_client import AcmeSession
 
-        return AcmeSession(settings, account_key_pem)
+        return AcmeSession(settings, account_key_pem, binding_key)
 
     async def in_thread(work: Callable[..., T], /, *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
 
-    return Outside(default_directory, connect, check_name, in_thread)
+    return Outside(default_directory, connect, check_name, in_thread, LexiconProvider())
 
 
 async def keep_certificates(store: Store, outside: Outside, now: Callable[[], datetime]) -> None:
@@ -103,8 +107,8 @@ class _Pace:
     check: NameCheck | None = None
     """The one that has led to the present order."""
     due_at: float = 0
-    due_for: tuple[int, int] | None = None
-    """The versions of the certificate and the cluster that `due_at` is for. Keeps scans short."""
+    due_for: tuple[int, ...] | None = None
+    """The versions of the certificate, cluster and secrets that `due_at` is for. Keeps scans short."""
 
 
 class _Issuer:
@@ -117,6 +121,7 @@ class _Issuer:
         self._orders = asyncio.Semaphore(ORDERS_MAX)
         self._connecting = asyncio.Lock()
         self._wake = asyncio.Event()
+        self._dns = DnsChallenges(store, outside.dns_provider, self._edit, self._seconds)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -130,7 +135,8 @@ class _Issuer:
                 await asyncio.sleep(_SCAN_GAP_SECONDS)
 
     async def _watch(self) -> None:
-        with self._store.watching(lambda c: isinstance(c.current, pb.Certificate | pb.Cluster)) as watcher:
+        kinds = (pb.Certificate, pb.Cluster, pb.Secret)
+        with self._store.watching(lambda change: isinstance(change.current, kinds)) as watcher:
             while True:
                 self._wake.set()
                 with suppress(WatchOverflow):
@@ -142,12 +148,16 @@ class _Issuer:
         cluster, known = self._store.view.cluster() or pb.Cluster(), self._paces
         self._paces, waiting = {}, []
         for certificate in self._store.view.certificates:
-            certificate_id, versions = certificate.id, (certificate.version.index, cluster.version.index)
+            certificate_id = certificate.id
+            versions = (certificate.version.index, cluster.version.index, *settings.secret_versions)
             pace = self._paces[certificate_id] = known.get(certificate_id) or _Pace(
                 now + RENEWAL_INFO_SECONDS[0]
             )
             if pace.due_for != versions:
-                pace.due_at, pace.due_for = self._due_at(certificate, settings, now), versions
+                due_at = min(
+                    self._due_at(certificate, settings, now), self._removal_at(certificate, settings)
+                )
+                pace.due_at, pace.due_for = due_at, versions
             if certificate_id not in self._running:
                 waiting.append((pace.due_at, certificate_id, certificate.spec.source))
         running = Counter(self._running.values())
@@ -177,6 +187,11 @@ class _Issuer:
             due_at = min(due_at, pace.renewal_info_at)
         return max(due_at, pace.not_before, backoff.idle_until(certificate.failure, settings))
 
+    def _removal_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+        if not certificate.challenge_records or are_paused(self._store.view):
+            return math.inf
+        return max(removal_at(certificate, settings), self._paces[certificate.id].not_before)
+
     def _renewal_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
         is_acme = certificate.spec.source == pb.CERTIFICATE_SOURCE_ACME
         signer = settings.directory_url if is_acme else _root_digest(self._cluster().root_ca.certificate_pem)
@@ -186,7 +201,9 @@ class _Issuer:
         try:
             certificate, settings = self._store.view.certificates.get(certificate_id), self._settings()
             now = self._seconds()
-            if certificate is not None and self._due_at(certificate, settings, now) <= now:
+            if certificate is not None and self._removal_at(certificate, settings) <= now:
+                await self._dns.remove_next(certificate, settings)
+            elif certificate is not None and self._due_at(certificate, settings, now) <= now:
                 await self._try(certificate, settings, pace)
         except _Superseded:
             pass
@@ -214,8 +231,7 @@ class _Issuer:
             elif is_current:
                 await self._follow_renewal_info(certificate, settings, pace)
             elif is_ordered or await self._may_order(certificate, settings, pace):
-                async with self._orders:
-                    await self._order(certificate, settings)
+                await self._order(certificate, settings)
         except OrderError as error:
             await self._store_failure(certificate, settings, error, pace.check)
 
@@ -230,13 +246,11 @@ class _Issuer:
 
     async def _may_order(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> bool:
         """Checks the name; if the answer is no, stores why and plans the next check."""
-        thumbprint = (await self._account()).thumbprint
-        check = NameCheck()
-        if not settings.skip_check:
-            nodes = [n.status.addr for n in self._store.view.nodes if n.status.state == pb.NODE_STATE_READY]
-            check = await self._outside.check_name(
-                certificate.spec.name, thumbprint, settings.resolver, nodes
-            )
+        if settings.dns_provider:
+            await self._edit(certificate, lambda changed: changed.ClearField("unreachable"))
+            pace.check = pace.unreachable_since = None
+            return True
+        check = await self._check(certificate.spec.name, settings)
         now = self._seconds()
         if not check.problem or pace.unreachable_since is None:
             pace.unreachable_since = now if check.problem else None
@@ -251,9 +265,49 @@ class _Issuer:
         pace.not_before = now + min(max(CHECK_SECONDS[0], waited / 10), CHECK_SECONDS[1])
         return False
 
+    async def _check(self, name: str, settings: pb.ACMEConfig) -> NameCheck:
+        """Whether the name can pass the HTTP challenge."""
+        if name.startswith("*."):
+            return NameCheck(NO_PROVIDER)
+        thumbprint = (await self._account()).thumbprint
+        if settings.skip_check:
+            return NameCheck()
+        nodes = [n.status.addr for n in self._store.view.nodes if n.status.state == pb.NODE_STATE_READY]
+        return await self._outside.check_name(name, thumbprint, settings.resolver, nodes)
+
     async def _order(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
+        """With a DNS provider, a name falls back to the HTTP challenge only if it gets no record."""
+        name = certificate.spec.name
+        async with self._orders:
+            session = await self._connect(settings)
+            order = await self._place(session, certificate, settings)
+            value = settings.dns_provider and await self._outside.in_thread(session.dns_value, order.url)
+            if not value:
+                await self._complete(session, certificate, order, by_dns=False)
+                return
+        # A slow provider must not hold up the orders that do not need it.
+        async with self._dns.lock(name):
+            dns_error = None
+            try:
+                await self._dns.publish(certificate, settings, order.url, value)
+            except OrderError as error:
+                check, dns_error = await self._check(name, settings), error
+                if check.problem and not check.may_work:
+                    raise
+                log.info("trying the HTTP challenge", name=name, error=str(error))
+            try:
+                async with self._orders:
+                    await self._complete(session, certificate, order, by_dns=dns_error is None)
+            except OrderRejected as error:
+                if dns_error is None:
+                    raise
+                raise OrderRejected(f"{dns_error}; and over HTTP, {error}") from error
+
+    async def _place(
+        self, session: Session, certificate: pb.Certificate, settings: pb.ACMEConfig
+    ) -> pb.CertificateOrder:
+        """Returns the certificate's order, which exists at the authority and in the store."""
         in_thread, name, order = self._outside.in_thread, certificate.spec.name, deepcopy(certificate.order)
-        session = await self._connect(settings)
         if order.directory_url != settings.directory_url:
             order = pb.CertificateOrder(directory_url=settings.directory_url, key_pem=new_key_and_csr()[0])
             await self._edit(certificate, lambda changed: changed.order.CopyFrom(order))
@@ -262,8 +316,14 @@ class _Issuer:
             order.url = await in_thread(session.find_order, name)
         order.url = order.url or await in_thread(session.new_order, name, order.key_pem)
         await self._edit(certificate, lambda changed: changed.order.CopyFrom(order))
-        began_at = self._seconds()
-        while not (progress := await in_thread(session.advance, order.url, name, order.key_pem)).chain_pem:
+        return order
+
+    async def _complete(
+        self, session: Session, certificate: pb.Certificate, order: pb.CertificateOrder, *, by_dns: bool
+    ) -> None:
+        in_thread, name, began_at = self._outside.in_thread, certificate.spec.name, self._seconds()
+        step = (order.url, name, order.key_pem, by_dns)
+        while not (progress := await in_thread(session.advance, *step)).chain_pem:
             waited = self._seconds() - began_at
             if progress.wait_seconds > ORDER_SECONDS:
                 message = "the authority needs more time for the order"
@@ -280,7 +340,7 @@ class _Issuer:
             raise OrderError(f"the authority's certificate cannot be used: {error}") from error
         if name not in issued.names:
             raise OrderRejected(f"the authority's certificate is for {issued.names[0]}")
-        issued.signer = settings.directory_url
+        issued.signer = order.directory_url
         await self._store_issued(certificate, issued)
 
     async def _follow_renewal_info(
@@ -309,7 +369,10 @@ class _Issuer:
             if seconds > 0 and account.backoff_directory_url == settings.directory_url:
                 raise RateLimited(account.backoff_reason, seconds=seconds, affects_all_names=False)
             try:
-                return await self._outside.in_thread(self._outside.connect, settings, account.key_pem)
+                key = settings.eab_secret and binding_key(self._store.view, settings.eab_secret)
+                return await self._outside.in_thread(self._outside.connect, settings, account.key_pem, key)
+            except InvalidArgument as error:
+                raise OrderError(str(error)) from None
             except RateLimited as error:
                 await self._store_authority_backoff(settings, error)
                 raise

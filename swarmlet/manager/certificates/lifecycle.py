@@ -11,8 +11,9 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTES_LEVEL
+from swarmlet.api.routes.spec import wildcard_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.store.certificates import certificate_for, forget_attempt
+from swarmlet.store.certificates import certificate_for, coverage_of, forget_attempt
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -33,6 +34,8 @@ def acme_settings(view: Tables, default_directory: str) -> pb.ACMEConfig:
     settings, cluster = pb.ACMEConfig(directory_url=default_directory), view.cluster()
     if cluster is not None:
         settings.MergeFrom(cluster.spec.acme)
+    secrets = map(view.secrets.by_name, filter(None, (settings.dns_secret, settings.eab_secret)))
+    settings.secret_versions[:] = [secret.version.index for secret in secrets if secret is not None]
     return settings
 
 
@@ -56,7 +59,7 @@ class CertificateLifecycle:
             case pb.Service():
                 is_relevant = changes_routes(change)
             case pb.Certificate():
-                is_relevant = change.differs(lambda c: (c.spec, c.issued.fingerprint))
+                is_relevant = change.differs(lambda c: (coverage_of(c), bool(c.challenge_records)))
             case pb.Cluster():
                 is_relevant = change.differs(lambda c: (c.spec.acme.directory_url, c.feature_level))
             case _:
@@ -75,11 +78,18 @@ class CertificateLifecycle:
     def _edits(self, view: Tables, now: datetime, plan: Plan) -> Iterator[Edit | None]:
         settings = acme_settings(view, self._default_directory)
         used: set[str] = set()
-        for host in routed_hosts(view):
-            certificate, source = certificate_for(view, host), source_for(host, settings)
+        hosts = dict.fromkeys(routed_hosts(view))
+        for host in hosts:
+            certificate = certificate_for(view, host)
             if certificate is None:
-                yield _create(host, source)
+                # The certificate of a wildcard comes first: it may spare the name its own.
+                wildcard = wildcard_of(host)
+                is_waiting = (
+                    wildcard != host and wildcard in hosts and view.certificates.by_name(wildcard) is None
+                )
+                yield None if is_waiting else _create(host, source_for(host, settings))
                 continue
+            source = source_for(certificate.spec.name, settings)
             used.add(certificate.id)
             is_outdated = certificate.spec.automatic and certificate.spec.source != source
             yield _set_source(certificate.id, source) if is_outdated else None
@@ -88,7 +98,11 @@ class CertificateLifecycle:
             if (certificate.id in used) == certificate.HasField("unused_since"):
                 yield _set_unused(certificate.id, None if certificate.id in used else now)
                 plan.requeue_at(now)
-            elif certificate.spec.automatic and certificate.id not in used:
+            elif (
+                certificate.spec.automatic
+                and certificate.id not in used
+                and not certificate.challenge_records
+            ):
                 unused.append(certificate)
         for number, certificate in enumerate(sorted(unused, key=lambda c: -c.unused_since.seconds)):
             kept_until = _kept_until(certificate)

@@ -28,6 +28,7 @@ DNS_PORT = 53
 TIMEOUT_SECONDS = 5.0
 ADDRESSES_MAX = 16
 _NODES_PROBED = 3
+_LOOPBACK = "127.0.0.1"
 
 # A silent name server must not occupy the threads that the rest of the daemon shares.
 _resolving = ThreadPoolExecutor(4, "name-check")
@@ -61,14 +62,17 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
     problem = f"{name} points to {having(_Answer.NONE, _Answer.NO_IPV6)}, where port 80 does not answer"
     may_work = _Answer.SWARM in answers
     if not may_work and _may_be_behind_nat(addresses, node_addresses):
-        own = await asyncio.gather(*(_probe(name, a, thumbprint) for a in node_addresses[:_NODES_PROBED]))
+        # A node that advertises the forwarded address cannot be reached there either.
+        inside = dict.fromkeys(_LOOPBACK if a in addresses else a for a in node_addresses)
+        own = await asyncio.gather(*(_probe(name, a, thumbprint) for a in list(inside)[:_NODES_PROBED]))
         may_work = _Answer.SWARM in own
     return NameCheck(problem, may_work, addresses)
 
 
 def _may_be_behind_nat(addresses: Sequence[str], node_addresses: Sequence[str]) -> bool:
     """Many routers, and some clouds, let no host reach its own public address."""
-    return any(map(_is_public, addresses)) and not any(map(_is_public, node_addresses))
+    advertised = set(filter(_is_public, node_addresses))
+    return any(map(_is_public, addresses)) and (not advertised or not advertised.isdisjoint(addresses))
 
 
 def _is_public(address: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -30,6 +30,14 @@ class RateLimited(OrderError):
         self.affects_all_names = affects_all_names
 
 
+class ProviderError(OrderError):
+    """The DNS provider has failed. With `is_sent`, it may have changed the record all the same."""
+
+    def __init__(self, message: str, *, is_sent: bool) -> None:
+        super().__init__(message)
+        self.is_sent = is_sent
+
+
 class Progress(NamedTuple):
     chain_pem: bytes = b""
     """Empty until the order is complete."""
@@ -45,8 +53,14 @@ class Session(Protocol):
     def new_order(self, name: str, key_pem: bytes) -> str:
         """Returns its URL."""
 
-    def advance(self, url: str, name: str, key_pem: bytes) -> Progress:
-        """Takes the next step that the order's state at the authority asks for."""
+    def dns_value(self, url: str) -> str:
+        """The value for the record of the order's DNS challenge; empty if none is waiting for an answer."""
+
+    def advance(self, url: str, name: str, key_pem: bytes, by_dns: bool) -> Progress:
+        """Takes the next step that the order's state at the authority asks for.
+
+        If that is a challenge, it answers the one for DNS or else the one for HTTP.
+        """
 
     def renewal_time(self, chain_pem: bytes) -> tuple[float | None, float]:
         """When the authority wants the certificate renewed, if it says so, and when to ask again."""
@@ -62,6 +76,26 @@ class NameCheck(NamedTuple):
     addresses: Sequence[str] = ()
 
 
+class NameServer(NamedTuple):
+    address: str
+    port: int
+
+
+class DnsProvider(Protocol):
+    """`resolver` is as in ACMEConfig. Changes can be repeated, and raise ProviderError."""
+
+    async def create(
+        self, record: pb.ChallengeRecord, options: Mapping[str, str], resolver: str
+    ) -> Sequence[NameServer]:
+        """Returns the servers of the record's zone."""
+
+    async def delete(self, record: pb.ChallengeRecord, options: Mapping[str, str], resolver: str) -> None:
+        """Leaves other values of the same name."""
+
+    async def is_served(self, record: pb.ChallengeRecord, server: NameServer) -> bool | None:
+        """None if the server does not answer for the zone."""
+
+
 class Blocking(Protocol):
     def __call__(self, work: Callable[..., T], /, *arguments: Any) -> Awaitable[T]: ...
 
@@ -70,8 +104,12 @@ class Blocking(Protocol):
 class Outside:
     default_directory: str
     """For swarms that have set none. Empty: the swarm's root signs all names."""
-    connect: Callable[[pb.ACMEConfig, bytes], Session]
-    """With the account's key, which it registers if need be. Blocks, and raises OrderError."""
+    connect: Callable[[pb.ACMEConfig, bytes, str], Session]
+    """With the account's key, which it registers if need be, and the key of the external account binding.
+
+    Blocks, and raises OrderError.
+    """
     check_name: Callable[[str, str, str, Sequence[str]], Awaitable[NameCheck]]
     """As `name_check.check_name`."""
     in_thread: Blocking
+    dns_provider: DnsProvider

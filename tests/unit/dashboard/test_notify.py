@@ -95,6 +95,26 @@ def test_users_text_is_no_markdown_in_discord() -> None:
     assert (before, after) == ("", "") and "[click]" in inside and "`" not in inside
 
 
+def test_only_teams_gets_an_adaptive_card_and_it_has_no_markdown() -> None:
+    news = [pb.NotifiedProblem(title="web fails", reason="[click](https://example.test)")]
+    teams = "https://default1.2.environment.api.powerplatform.com:443/powerautomate/automations?sig=x"
+
+    body = webhook.payload("swarm", "manager1", news, teams)
+
+    (attachment,) = body["attachments"]
+    assert (body["type"], attachment["contentType"]) == ("message", "application/vnd.microsoft.card.adaptive")
+    runs = [run for block in attachment["content"]["body"] for run in block["inlines"]]
+    assert {run["type"] for run in runs} == {"TextRun"}
+    assert [run["text"] for run in runs[:3]] == [
+        "Swarmlet: 1 new problem",
+        "Warning: web fails",
+        news[0].reason,
+    ]
+    assert "attachments" not in webhook.payload(
+        "swarm", "manager1", news, "https://discord.com/api/webhooks/1"
+    )
+
+
 def test_the_output_of_a_health_check_is_neither_stored_nor_posted() -> None:
     reason = "web.1: task: unhealthy: cannot reach db://me:hush@db\ntask: unhealthy: hush"
 

@@ -12,7 +12,7 @@ import click
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli import pb
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
-from swarmlet.cli.commands.certificate import acme_changes, acme_flags
+from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
 from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
 from swarmlet.cli.commands.swarm.restore import restore, resume
@@ -271,6 +271,7 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 
 @swarm.command("update")
 @acme_flags
+@acme_secret_flags
 @backup_flags
 @click.option(
     "--allow",

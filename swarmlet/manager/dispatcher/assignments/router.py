@@ -14,7 +14,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.api.routes.passwords import read_passwords
 from swarmlet.api.routes.router import is_router
-from swarmlet.store.certificates import certificate_for, challenge_thumbprint
+from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change
@@ -23,7 +23,7 @@ from swarmlet.store.watch import Change
 def concerns_routers(change: Change) -> bool:
     match change.current:
         case pb.Certificate():
-            return change.differs(lambda certificate: (certificate.spec, certificate.issued.fingerprint))
+            return change.differs(coverage_of)
         case pb.Secret():
             return True
         case pb.Node():

@@ -236,3 +236,46 @@ def test_wrong_setting_is_refused(cluster, flag, value, reason):
     result = cluster.run("swarm", "update", flag, value)
 
     assert result.exit_code == 1 and reason in result.stderr
+
+
+def with_secret(cluster, data, *flags):
+    Path("data").write_bytes(data)
+    assert cluster.run("secret", "create", "key", "data").exit_code == 0
+    return cluster.run("swarm", "update", *flags)
+
+
+DNS = ("--acme-dns", "cloudflare", "--acme-dns-secret", "key")
+EAB = ("--acme-eab-kid", "ann", "--acme-eab-secret", "key")
+
+
+@pytest.mark.parametrize(
+    ("flags", "data"),
+    [(DNS, b'\xef\xbb\xbf# Zone:DNS\r\nexport AUTH_TOKEN="hush"\r\n'), (EAB, b"hush-_hush" * 4 + b"\n")],
+)
+def test_secret_of_a_setting_stays_usable_until_that_is_off(cluster, flags, data):
+    assert with_secret(cluster, data, *flags).exit_code == 0
+    Path("data").write_text("hush hush")
+
+    assert "secret key" in cluster.run("secret", "update", "key", "data").stderr
+    assert flags[2] in cluster.run("secret", "rm", "key").stderr
+    assert cluster.run("swarm", "update", flags[0], "off").exit_code == 0
+    assert cluster.view.cluster().spec.acme == pb.ACMEConfig()
+    assert cluster.run("secret", "rm", "key").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("flags", "data", "reason"),
+    [
+        (DNS[:2], b"A=hush", "go together"),
+        (EAB[2:], b"hush" * 8, "go together"),
+        (("--acme-dns", "auto", *DNS[2:]), b"A=hush", "cloudflare, "),
+        ((*DNS[:3], "other"), b"A=hush", "secret other not found"),
+        (DNS, b"# token\nhush", "line 2 of secret key is not OPTION=VALUE"),
+        (DNS, b"# hush", "has no credentials"),
+        (EAB, b"key: hush", "only the HMAC key"),
+    ],
+)
+def test_setting_with_a_wrong_secret_is_refused_without_showing_it(cluster, flags, data, reason):
+    result = with_secret(cluster, data, *flags)
+
+    assert result.exit_code == 1 and reason in result.stderr and "hush" not in result.stderr

@@ -61,7 +61,9 @@ def test_a_route_is_stored_as_clients_send_its_name(cluster, given, stored):
         (["--route", "shop.example.com"], "HOST[/PATH]:PORT"),
         (["--route", "shop.example.com:0"], "between 1 and 65535"),
         (["--route", "https://shop.example.com:80"], "leave the scheme out"),
-        (["--route", "*.example.com:80"], "no wildcards"),
+        (["--route", "*.com:80"], "a wildcard like"),
+        (["--route", "*.*.example.com:80"], "a wildcard like"),
+        (["--route", "shop*.example.com:80"], "a wildcard like"),
         (["--route", "192.0.2.1:80"], "not an address"),
         (["--route", "a`) || Host(`b:80"], "letters, digits"),
         (["--route", "a\uff40b.test:80"], "not a valid internationalized name"),
@@ -156,7 +158,7 @@ def test_a_route_moves_between_the_services_of_a_stack_in_one_deployment(cluster
     [
         ("'taken.test:80'", "in use by service web"),
         ("'a.test:81'", "a.test is already"),
-        ("'*:1'", "wildcards"),
+        ("'*:1'", "a wildcard like"),
     ],
 )
 def test_a_stack_with_a_route_that_it_cannot_have_changes_nothing(cluster, new, reason):

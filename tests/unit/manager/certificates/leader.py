@@ -10,7 +10,7 @@ from swarmlet.ca.root import RootCA
 from swarmlet.manager.certificates.issuer import keep_certificates
 from swarmlet.store.certificates import certificate_for
 from swarmlet.util.task_set import cancel
-from tests.builders import a_cluster, a_service, make_store
+from tests.builders import a_cluster, a_secret, a_service, make_store
 
 
 class Leader:
@@ -42,6 +42,21 @@ class Leader:
         def update(tx):
             with tx.edit(tx.view.cluster()) as cluster:
                 change(cluster)
+
+        await self.store.update(update)
+
+    async def use_secret(self, field, text, **settings):
+        """Creates or changes the secret of a field of the ACME settings, and sets further fields."""
+
+        def update(tx):
+            if (secret := tx.view.secrets.by_name(field)) is None:
+                tx.create(a_secret(field, text.encode()))
+            else:
+                with tx.edit(secret) as changed:
+                    changed.spec.data = text.encode()
+            if settings:
+                with tx.edit(tx.view.cluster()) as cluster:
+                    cluster.spec.acme.MergeFrom(pb.ACMEConfig(**settings, **{field: field}))
 
         await self.store.update(update)
 

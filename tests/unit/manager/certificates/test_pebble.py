@@ -197,7 +197,7 @@ async def test_authority_can_ask_for_an_early_renewal(leader, pebble, monkeypatc
     await leader.until(lambda: leader.certificate("shop.example.com").issued.key_pem != first.key_pem)
 
 
-@pytest.mark.parametrize(("node", "may_work"), [(SWARM, True), (NOBODY, False)])
+@pytest.mark.parametrize(("node", "may_work"), [(SWARM, True), (NOBODY, False), ("127.0.0.4", True)])
 async def test_silent_public_address_may_be_the_swarm_s_nat(leader, pebble, monkeypatch, node, may_work):
     monkeypatch.setattr(name_check, "_is_public", lambda address: address == "127.0.0.4")
     await leader.change_cluster(lambda cluster: setattr(cluster.acme_account, "thumbprint", "print"))

@@ -2,6 +2,7 @@
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
+from swarmlet.api.routes.older_nodes import real_routes
 from swarmlet.api.routes.spec import parse_route, target_in_endpoint
 from swarmlet.manager.router import router_spec
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
@@ -93,4 +94,27 @@ async def test_a_router_gets_the_newest_passwords_once_its_node_knows_options():
             await agent.until(lambda count=count: len(agent.for_router) == count)
 
         assert [sent.passwords.files["users"] for sent in agent.for_router] == [ada, bob]
+        await agent.close()
+
+
+async def test_older_nodes_get_no_wildcard_and_still_open_its_port():
+    node, ingress, service = a_node(), an_overlay(ingress=True), a_routed_service("*.a.test:81")
+    task = a_task(
+        service,
+        1,
+        node_id=node.id,
+        endpoint=pb.Endpoint(spec=pb.EndpointSpec(routes=[parse_route("*.a.test:80")])),
+        networks_attachments=[pb.NetworkAttachment(network=ingress, addresses=["10.0.1.2/24"])],
+    )
+
+    async with leading(make_store(node, ingress, service, task)) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+
+        entry = agent.services[service.id]
+        (endpoint,), (real,) = entry.endpoints, real_routes(entry)
+        assert [(each.host, target_in_endpoint(each, endpoint)) for each in (*entry.routes, real)] == [
+            ("_.a.test", 80),
+            ("_.a.test", None),
+            ("*.a.test", 80),
+        ]
         await agent.close()

@@ -1,0 +1,135 @@
+"""Wildcards and the DNS challenge over months and with failures, on a virtual clock."""
+
+import asyncio
+
+from swarmlet.ca.certificate_state import NO_PROVIDER
+from swarmlet.manager.certificates.outside import NameCheck
+from tests.unit.manager.certificates.test_issuer import BLOG, DAY, HOUR, SHOP, virtually, with_new_leaders
+
+WILDCARD, BASE = "*.example.com", "example.com"
+
+
+async def use_dns(leader, token="right"):
+    await leader.use_secret("dns_secret", f"AUTH_TOKEN={token}", dns_provider="cloudflare")
+
+
+def ordered(authority):
+    return [(order.name, order.by_dns) for order in authority.orders]
+
+
+@virtually
+async def test_wildcard_serves_the_names_one_level_below_it(leader, authority):
+    await use_dns(leader)
+    await leader.route(WILDCARD, SHOP, BASE, f"www.{SHOP}")
+
+    await asyncio.sleep(HOUR)
+
+    assert sorted(ordered(authority)) == [(WILDCARD, True), (BASE, True), (f"www.{SHOP}", True)]
+    assert leader.certificate(SHOP).issued.names == [WILDCARD]
+    assert {leader.state(name).word for name in (SHOP, BASE, f"www.{SHOP}")} == {"valid"}
+    assert authority.dns.records == {}
+
+
+@virtually
+async def test_wildcard_takes_over_and_is_renewed_for_as_long_as_it_covers_a_route(leader, authority):
+    await leader.route(SHOP)
+    await leader.valid(SHOP)
+    await use_dns(leader)
+    await leader.route(WILDCARD)
+    await leader.until(lambda: leader.certificate(WILDCARD).HasField("order"))
+    assert leader.certificate(SHOP).issued.names == [SHOP]
+    await leader.valid(WILDCARD)
+    await leader.unroute(WILDCARD)
+
+    await with_new_leaders(leader, 70 * DAY, every=7 * DAY)
+
+    assert ordered(authority) == [(SHOP, False), (WILDCARD, True), (WILDCARD, True)]
+    assert [each.spec.name for each in leader.view.certificates] == [WILDCARD]
+
+
+@virtually
+async def test_wildcard_without_a_provider_says_so_and_holds_up_no_name(leader, authority):
+    await leader.route(WILDCARD, SHOP)
+
+    await leader.valid(SHOP)
+
+    assert str(leader.state(WILDCARD)) == f"pending: {NO_PROVIDER}"
+    assert ordered(authority) == [(SHOP, False)]
+    await use_dns(leader)
+    await leader.valid(WILDCARD)
+
+
+@virtually
+async def test_with_wrong_credentials_names_use_http_and_new_ones_count_at_once(leader, authority):
+    authority.checks[BLOG] = NameCheck("port 80 does not answer")
+    authority.unverifiable.add(BASE)
+    await use_dns(leader, "wrong")
+    await leader.route(WILDCARD, SHOP, BLOG, BASE)
+
+    await asyncio.sleep(HOUR)
+
+    assert leader.certificate(SHOP).issued.names == [SHOP]
+    assert all(str(leader.state(name)).startswith("failed: wrong token; next") for name in (WILDCARD, BLOG))
+    assert "wrong token; and over HTTP, could not verify" in leader.state(BASE).error
+    assert sum(order.name == BASE for order in authority.orders) <= 5
+    await use_dns(leader)
+    await leader.valid(WILDCARD, seconds=45)
+    await leader.valid(BASE, seconds=45)
+
+
+@virtually
+async def test_leader_may_die_at_any_moment_and_no_record_or_order_is_left_over(leader, authority):
+    await use_dns(leader)
+    for step in range(30):
+        name = f"*.n{step}.example.com"
+        await leader.route(name)
+        await asyncio.sleep(step * 0.63)
+        await leader.replace()
+        await leader.valid(name)
+        await asyncio.sleep(2)
+
+        assert (len(authority.orders), authority.dns.records) == (step + 1, {})
+
+
+@virtually
+async def test_slow_record_is_explained_and_awaited_with_the_same_order(leader, authority):
+    authority.dns.propagation_seconds = 900
+    await use_dns(leader)
+    await leader.route(WILDCARD)
+
+    await asyncio.sleep(200)
+
+    assert "192.0.2.53 does not have it after 120 s" in leader.state(WILDCARD).error
+    await leader.valid(WILDCARD, seconds=HOUR)
+    assert len(authority.orders) == 1
+
+
+@virtually
+async def test_record_of_a_removed_route_is_removed_once_the_provider_works_again(leader, authority):
+    authority.dns.propagation_seconds = DAY
+    await use_dns(leader)
+    await leader.route(WILDCARD)
+    await asyncio.sleep(10)
+    authority.dns.token = "other"
+    await leader.unroute(WILDCARD)
+
+    await with_new_leaders(leader, 5 * HOUR, every=HOUR)
+    assert len(authority.dns.records) == 1
+    authority.dns.token = "right"
+    await asyncio.sleep(2 * HOUR)
+
+    assert (authority.dns.records, list(leader.view.certificates)) == ({}, [])
+
+
+@virtually
+async def test_record_is_removed_after_the_provider_was_turned_off(leader, authority):
+    authority.dns.propagation_seconds = DAY
+    await use_dns(leader)
+    await leader.route(WILDCARD)
+    await asyncio.sleep(10)
+    assert authority.dns.records
+
+    await leader.change_cluster(lambda cluster: cluster.spec.ClearField("acme"))
+    await asyncio.sleep(HOUR)
+
+    assert (authority.dns.records, leader.state(WILDCARD).error) == ({}, NO_PROVIDER)
