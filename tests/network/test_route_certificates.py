@@ -194,6 +194,12 @@ def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(t
         assert site.service_at(f"https://www.{name}/", node) == 404
         assert site.service_at("https://home.example.com/", node) == 404
         assert site.curl(f"http://{name}/", node=node)[0] == 301
+        site.update("admin", "--detach", f"--route-add={admin}/panel:8000,allow=192.0.2.1")
+        site.until_served(f"https://{admin}/panel", 403, node)
+        for host in (admin.upper(), f"{admin}.", f"{admin}.:443"):
+            assert site.curl(f"https://{name}/panel", "-H", f"Host: {host}", node=node)[0] in (403, 404), host
+        site.update("any", "--detach", f"--route-add={wildcard}:8000,allow=192.0.2.1")
+        site.until_served(f"https://{name}/", 403, node)
         assert pebble.orders == [wildcard] * 2
         assert site.swarmlet("certificate", "ls", "-q").split() == [wildcard]
         for each in site.addresses:

@@ -2849,9 +2849,10 @@ class Certificate(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     UNUSED_SINCE_FIELD_NUMBER: _builtins.int
+    CHALLENGE_RECORDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unreachable: _builtins.str
-    """Why nothing is ordered: how the name does not reach the swarm."""
+    """Why nothing is ordered: how the name does not reach the swarm, or that a wildcard has no DNS provider."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -2876,6 +2877,8 @@ class Certificate(_message.Message):
     def unused_since(self) -> _timestamp_pb2.Timestamp:
         """Present while it serves no route."""
 
+    @_builtins.property
+    def challenge_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChallengeRecord]: ...
     def __init__(
         self,
         *,
@@ -2890,14 +2893,57 @@ class Certificate(_message.Message):
         failure: Global___CertificateFailure | None = ...,
         unreachable: _builtins.str = ...,
         unused_since: _timestamp_pb2.Timestamp | None = ...,
+        challenge_records: _abc.Iterable[Global___ChallengeRecord] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "failure", b"failure", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "failure", b"failure", "id", b"id", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unreachable", b"unreachable", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["challenge_records", b"challenge_records", "created_at", b"created_at", "failure", b"failure", "id", b"id", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unreachable", b"unreachable", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
+
+@_typing.final
+class ChallengeRecord(_message.Message):
+    """The TXT record of a DNS challenge, which may exist at the provider."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    ORDER_URL_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    RETRY_AT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.str
+    order_url: _builtins.str
+    provider: _builtins.str
+    """As in ACMEConfig when it was created."""
+    secret: _builtins.str
+    failures: _builtins.int
+    """Of its removal."""
+    @_builtins.property
+    def retry_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        order_url: _builtins.str = ...,
+        provider: _builtins.str = ...,
+        secret: _builtins.str = ...,
+        failures: _builtins.int = ...,
+        retry_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["retry_at", b"retry_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "name", b"name", "order_url", b"order_url", "provider", b"provider", "retry_at", b"retry_at", "secret", b"secret", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChallengeRecord: _TypeAlias = ChallengeRecord  # noqa: Y015
 
 @_typing.final
 class ImageVariant(_message.Message):

@@ -146,12 +146,12 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
             "no node can run the router: it needs one with containers and overlay networks"
             + (f" that satisfies {', '.join(constraints)}" if constraints else "")
         )
-    if any(each.route.HasField("options") for each in all_routes(view)):
+    if any(route.HasField("options") or route.host.startswith("*.") for route, _ in all_routes(view)):
         older = sorted(
             view.hostname(n.id) for n in nodes if n.description.feature_level < ROUTE_OPTIONS_LEVEL
         )
         status.warnings.extend(
-            f"{name} responds 503 for routes with options: upgrade Swarmlet there"
+            f"{name} responds 503 for routes with options, and serves no wildcards: upgrade Swarmlet there"
             for name in older[:_WARNINGS_MAX]
         )
     for node in nodes:

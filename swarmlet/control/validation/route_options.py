@@ -11,7 +11,7 @@ from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
 from swarmlet.api.routes.older_nodes import is_guarded
 from swarmlet.api.routes.options import REDIRECT, canonical_ranges
 from swarmlet.api.routes.passwords import read_passwords
-from swarmlet.api.routes.spec import password_secrets, route_name
+from swarmlet.api.routes.spec import password_secrets, route_name, wildcard_of
 from swarmlet.store.routes import all_routes, login_problem
 from swarmlet.store.tables import Tables
 
@@ -78,6 +78,11 @@ def option_warnings(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> Iter
     for route in routes:
         if route_name(route) in were_guarded and not is_guarded(route):
             yield f"route {route_name(route)} loses its access rules, and is open to everybody"
+    wildcards = {(route.host, route.target_port) for route in routes if is_guarded(route)}
+    with_rules = {host for host, _ in wildcards}
+    for route in routes:
+        if route.host not in with_rules and (wildcard_of(route.host), route.target_port) in wildcards:
+            yield f"the access rules of {wildcard_of(route.host)} do not apply to route {route_name(route)}"
     keys = (key.lower() for key in (*spec.labels, *spec.task_template.container_spec.labels))
     if routes and (labels := [key for key in keys if key.startswith("traefik.")]):
         options = [name for key, name in _TRAEFIK_LABELS.items() if any(re.search(key, k) for k in labels)]
@@ -111,5 +116,7 @@ def _check_redirect(start: pb.Route, by_name: Mapping[str, pb.Route]) -> None:
 def _route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route | None:
     segments = path.split("/")
     paths = ["/".join(segments[:length]) for length in range(len(segments), 0, -1)]
-    names = (name + each for name in (host, f"*.{host.partition('.')[2]}") for each in paths)
+    if not any(route.host == host for route in by_name.values()):
+        host = wildcard_of(host)
+    names = (host + each for each in paths)
     return next(filter(None, map(by_name.get, names)), None)

@@ -132,6 +132,16 @@ def test_a_bad_option_is_refused_when_it_is_given(cluster, route, reason):
     assert reason in result.output
 
 
+def test_a_name_with_a_route_of_its_own_escapes_the_options_of_its_wildcard(cluster):
+    to_www = "--route=*.a.test,redirect-to=www.a.test"
+    assert "redirects to itself" in create(cluster, "web", to_www).output
+    assert create(cluster, "web", to_www, "--route=www.a.test/app:80").exit_code == 0
+
+    result = create(cluster, "app", "--route=*.B.test:80,allow=10.0.0.0/8", "--route=www.b.test:80")
+
+    assert "the access rules of *.b.test do not apply to route www.b.test" in result.output
+
+
 def test_a_redirect_may_lead_to_a_longer_route_of_its_own_name(cluster):
     assert (
         create(cluster, "web", "--route=a.test,redirect-to=a.test/app", "--route=a.test/app:80").exit_code
