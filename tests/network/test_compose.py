@@ -37,8 +37,11 @@ services:
     <<: *quick
     command: sh -c "echo row >>/data/rows"
     volumes: ["./data:/data"]
+  cache: {<<: *quick, volumes: ["cache:/cache"]}
+  backup: {<<: *quick, volumes: ["cache:/cache:ro", "./data:/data:ro"], depends_on: [cache, db]}
   monitor: {<<: *quick, network_mode: host}
   alone: {<<: *quick, network_mode: none}
+volumes: {cache: }
 """
 
 
@@ -89,7 +92,7 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
     assert "eth0" not in inside("alone", "busybox ls /sys/class/net")
     assert "docker" in inside("monitor", "busybox ls /sys/class/net")
     assert inside("db", "busybox cat /var/lib/db/rows") == "row"
-    assert compose("logs", "--raw", "web").split() == ["started"] * 2
+    assert compose("logs", "--raw", "web", "db").split() == ["started"] * 2
     assert compose("ps", "--format", "{{.Name}}", "web", "seed").split() == [
         *("shop_seed.1", "shop_web.1", "shop_web.2")
     ]
@@ -112,7 +115,7 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
     for slot in ("web.1", "web.2"):
         assert inside(slot, "busybox cat /etc/app.conf; busybox wc -c </app/big") == f"first{len(big)}"
 
-    assert "Keeping volume shop_dir-data" in compose("down")
+    assert "Keeping volumes shop_cache, shop_dir-data" in compose("down")
     lab.until(lambda: not list(lab.directory.glob("**/worker/processes/mounts/*")), "no files left")
     compose("up", "--pull", "never", "db")
 

@@ -70,6 +70,14 @@ def list_entries(source: Path, hidden: Set[Path]) -> list[Entry]:
     return entries
 
 
+def missing_folders(entries: list[Entry], paths: Set[Path]) -> list[Entry]:
+    """Entries for those of the folders that Compose would make: a read-only mount cannot get mount points."""
+    there = {path for path, found in entries if stat.S_ISDIR(found.st_mode)}
+    return [
+        (path, _EMPTY_FOLDER) for path in sorted(paths) if path.parent in there and not os.path.lexists(path)
+    ]
+
+
 def pack(entries: list[Entry]) -> bytes:
     """A compressed tar archive without times and owners, so that equal content gives equal bytes.
 

@@ -80,16 +80,17 @@ class Mounts:
         """The `volumes` and the additional `configs` of a service that runs as `user`. Records errors."""
         volumes: list[Mount] = []
         configs: list[dict[str, Any]] = []
+        pinned = "pinned " if _is_pinned(self._project.section("services")[name]) else ""
         for mount in self._mounts[name]:
             source = Path(mount.get("source", ""))
             shown = self._shown(mount)
             try:
                 if not self._is_local(mount):
                     volumes.append(mount)
-                    result = self._unchanged(mount)
+                    result = self._unchanged(mount, pinned)
                 elif source in self._data:
                     volumes.append(self._volume(mount))
-                    result = self._describe_data(source)
+                    result = pinned + self._describe_data(source)
                 else:
                     references, result = self._files(name, mount, user)
                     configs += references
@@ -150,7 +151,7 @@ class Mounts:
 
     def _describe_data(self, path: Path) -> str:
         name = self._volume_name(path)
-        line = f"pinned volume {name}, {'as it is' if name in self._deployed.volumes else 'new and empty'}"
+        line = f"volume {name}, {'as it is' if name in self._deployed.volumes else 'new and empty'}"
         if outer := next((each for each in path.parents if each in self._data), None):
             line += f", apart from {self._volume_name(outer)}"
         with suppress(OSError):
@@ -165,7 +166,7 @@ class Mounts:
         # Copying the image's content gives the volume the owner that its program needs.
         return {**{k: v for k, v in mount.items() if k != "bind"}, "type": "volume", "source": f"/{name}"}
 
-    def _unchanged(self, mount: Mount) -> str:
+    def _unchanged(self, mount: Mount, pinned: str) -> str:
         source = mount.get("source", "")
         if mount["type"] == "bind":
             if mount.get("read_only") or _OF_THE_SYSTEM.fullmatch(source):
@@ -176,11 +177,11 @@ class Mounts:
         declared = self._project.section("volumes").get(source, {})
         name = declared.get("name") or f"{self._stack}_{source}"
         if not source:
-            return "pinned volume without a name"
+            return f"{pinned}volume without a name"
         if declared.get("external") and name not in self._deployed.volumes:
             return f"external volume {name}, which no node reports: it is made empty if it is missing"
         driver = pb.Driver(name=declared.get("driver"), options=declared.get("driver_opts"))
-        return f"{'pinned volume' if is_local(driver) else 'volume'} {name}"
+        return f"{pinned if is_local(driver) else ''}volume {name}"
 
     def _files(self, service: str, mount: Mount, user: str) -> tuple[list[dict[str, Any]], str]:
         """The references to the configs that hold the source, and the line's end."""
@@ -238,6 +239,7 @@ class Mounts:
         name = f"{self._stack}_file-{_slug(key)}"
         try:
             entries = folders.list_entries(source, hidden)
+            entries += folders.missing_folders(entries, hidden & self._data)
             mode, size = entries[0][1].st_mode, entries[0][1].st_size
             # A plain config can be inspected. But nodes keep it in memory, which may be mounted with noexec.
             is_plain = stat.S_ISREG(mode) and not mode & 0o111 and 0 < size <= PART_BYTES
@@ -251,8 +253,10 @@ class Mounts:
                 f"below {EXTENSION}.data"
             ) from None
         parts = []
-        for number, start in enumerate(range(0, len(data), PART_BYTES), start=1):
-            config = object_name(name if is_plain else f"{name}.tgz.{number}")
+        starts = range(0, len(data), PART_BYTES)
+        for number, start in enumerate(starts, start=1):
+            # With the count in the names, a service that is left out never gets only some new parts.
+            config = object_name(name if is_plain else f"{name}.tgz.{number}of{len(starts)}")
             self.configs[f"/{config}"] = {
                 "name": config,
                 "labels": {SOURCE_LABEL: self._relative(source)},
@@ -261,6 +265,14 @@ class Mounts:
             details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
             parts.append({"source": f"/{config}", **details})
         return parts, entries
+
+
+def _is_pinned(service: Mapping[str, Any]) -> bool:
+    chosen, is_global = (
+        service.get(EXTENSION, {}),
+        service.get("deploy", {}).get("mode", "").startswith("global"),
+    )
+    return not is_global and bool(chosen.get("pin_volumes", "sticky_volumes" not in chosen))
 
 
 def _may_create(mount: Mount) -> bool:

@@ -133,19 +133,19 @@ def ps(
     write_tasks(client, tasks, **given)
 
 
-@compose.command("logs", usage="[OPTIONS] [SERVICE]")
+@compose.command("logs", usage="[OPTIONS] [SERVICE...]")
 @log_flags
 @click.pass_obj
 def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
-    """Fetch the logs of the project's services, or of one"""
+    """Fetch the logs of the project's services"""
     name = project.name()
     request = pb.ServiceLogsRequest(options=log_options(given))
     client = options.connect()
     services = project.services(client, name, args)
     if not services:
         raise CliError(f"nothing found in project: {name}")
-    if args:
+    if len(args) == 1:
         request.reference = services[0].id
     else:
         request.service_label = stack_filter(name).values[0]
-    write_logs(client, request, given, services)
+    write_logs(client, request, given, services, only={service.id for service in services} if args else None)

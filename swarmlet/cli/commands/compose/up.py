@@ -19,6 +19,7 @@ from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.up.mounts import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import translate
+from swarmlet.stack.volume_groups import plan_claims
 
 _RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 """For each --pull, the value of --resolve-image."""
@@ -33,7 +34,8 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
         client = options.connect()
         services = client.find(pb.Service, stack_filter(origin.name))
-        translation = translate(application, _deployed(client, origin.name, services))
+        volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
+        translation = translate(application, _deployed(client, origin.name, services, volumes))
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
@@ -53,11 +55,13 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
         "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    deploy_stack(client, stack, {**given, **flags})
+    claims = plan_claims(stack.services.values(), volumes, client.find(pb.Node))
+    deploy_stack(client, stack, {**given, **flags}, claims)
 
 
-def _deployed(client: Client, stack: str, services: Sequence[pb.Service]) -> Deployed:
-    volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
+def _deployed(
+    client: Client, stack: str, services: Sequence[pb.Service], volumes: Sequence[pb.Volume]
+) -> Deployed:
     mounts = [mount for service in services for mount in service.spec.task_template.container_spec.mounts]
     configs = client.find(pb.Config, stack_filter(stack))
     return Deployed(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from heapq import heappop, heappush
 from typing import Any
@@ -104,11 +104,12 @@ def write_logs(
     request: pb.ServiceLogsRequest,
     given: Mapping[str, Any],
     services: Sequence[pb.Service],
+    only: Container[str] | None = None,
 ) -> None:
     """Prints lines until the stream ends, as the flags say; prefixes are aligned to the names of `services`.
 
-    Existing lines are sorted by time across all tasks; with `follow`, new lines are printed as they
-    arrive.
+    `only` are the ids of the services whose lines are printed. Existing lines are sorted by time across all
+    tasks; with `follow`, new lines are printed as they arrive.
 
     When the leader that collects the lines is lost, the next one continues from there. Ends the
     command with status 1 when lines are missing, unless they may have arrived since (`follow`).
@@ -133,7 +134,9 @@ def write_logs(
                 if warning not in reported:
                     reported.add(warning)
                     click.echo(warning, err=True)
-            yield from position.new_of(response.lines)
+            yield from (
+                line for line in position.new_of(response.lines) if only is None or line.service_id in only
+            )
 
     for line in lines() if request.options.follow else by_time(lines()):
         _write(line, prefix, given)

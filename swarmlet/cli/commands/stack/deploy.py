@@ -27,8 +27,13 @@ from swarmlet.stack.state import read_state
 RESOLUTIONS = ("always", "changed", "never")
 
 
-def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None:
-    """`given` are the command's flags. Raises SwarmletError, and CliError for services that do not run."""
+def deploy_stack(
+    client: Client, stack: Stack, given: Mapping[str, Any], claims: Mapping[str, pb.Node] | None = None
+) -> None:
+    """`given` are the command's flags; `claims` the nodes of new volumes, by their names.
+
+    Raises SwarmletError, and CliError for services that do not run.
+    """
     built = build_images(client, stack, given) if stack.builds else set()
     cluster = cluster_of(client)
     state = result_of(read_state(cluster, stack))
@@ -48,6 +53,9 @@ def deploy_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> None
     for change in plan.services:
         if change.current is not None:
             writers.confirm_update(change.spec, change.current.spec)
+    for name, node in (claims or {}).items():
+        click.echo(f"Claiming volume {name} for {node.description.hostname}")
+        result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
         progress = _Terminal(client, stack.name, waiting, given)

@@ -74,14 +74,14 @@ def test_only_a_change_of_content_or_mode_changes_the_configs(tmp_path):
 def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
     text = """
         services:
-          web: {image: web, volumes: [".:/app", /app/node_modules]}
+          web: {image: web, volumes: [".:/app:ro", /app/node_modules, "./new:/app/new"]}
           db: {image: db, profiles: [db], volumes: ["./pg:/pg"]}
         """
     files = {"node_modules/a": "", "pg/PG_VERSION": "17"}
 
     translation = translated(tmp_path / "shop", text, files)
 
-    assert received(translation, tmp_path / "node") == ["compose.yaml", "node_modules", "pg"]
+    assert received(translation, tmp_path / "node") == ["compose.yaml", "new", "node_modules", "pg"]
     assert "without the data in pg" in translation.mounts[0]
 
 

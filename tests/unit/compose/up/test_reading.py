@@ -1,8 +1,6 @@
 """Files, names, variables and profiles are found and merged as by Docker Compose."""
 
 import json
-import os
-import shutil
 import subprocess
 
 import pytest
@@ -11,9 +9,10 @@ from click.testing import CliRunner
 from swarmlet.cli.root import cli
 from swarmlet.compose.up.schema import split_words
 from swarmlet.compose.yaml_loader import ComposeError
+from tests.docker_client import PROGRAMS
 from tests.unit.compose.up.projects import an_application, write
 
-COMPOSE = shutil.which("docker-compose", path=f"/var/cache/swarmlet/compose/bin:{os.environ['PATH']}")
+COMPOSE = PROGRAMS / "docker-compose"
 WEB = "services: {web: {image: web}}"
 LAYERED = {
     ".env": "TAG=7\nEMPTY=from-dotenv\nPASSED=passed\nCOMPOSE_PROFILES=tools\n",
@@ -97,7 +96,7 @@ def test_later_files_and_env_files_are_merged_by_the_rules_of_compose(tmp_path):
     }
 
 
-@pytest.mark.skipif(COMPOSE is None, reason="docker-compose is not installed")
+@pytest.mark.skipif(not COMPOSE.exists(), reason="docker-compose is not installed")
 def test_docker_compose_reads_the_output_of_config_as_it_reads_the_files(tmp_path, monkeypatch):
     def judged(*flags):
         words = [COMPOSE, *flags, "config", "--format", "json"]

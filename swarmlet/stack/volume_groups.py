@@ -1,0 +1,78 @@
+"""Keeps the pinned volumes of a stack together if services connect them. Pure.
+
+The scheduler places one task at a time. If a database and an application each claimed a volume, on
+different nodes, a backup service that mounts both could never run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.volumes import describe_volumes, local_mounts
+
+
+def plan_claims(
+    specs: Iterable[pb.ServiceSpec], volumes: Collection[pb.Volume], nodes: Collection[pb.Node]
+) -> dict[str, pb.Node]:
+    """By name, the new volumes to claim before the services are created.
+
+    Raises FailedPrecondition if volumes that must be together are on different nodes.
+    """
+    known = {volume.name for volume in volumes}
+    current = {volume.name: volume for volume in volumes if volume.is_current}
+    load = Counter(volume.node_id for volume in current.values())
+    claims: dict[str, pb.Node] = {}
+    for group in _groups(specs):
+        used = [_pinned_names(spec) for spec in group]
+        names = set.union(*used)
+        holders = {current[name].node_id for name in names & current.keys()}
+        if len(holders) > 1:
+            places = ", ".join(
+                f"{name} on {current[name].hostname}" for name in sorted(names & current.keys())
+            )
+            raise FailedPrecondition(
+                f"services share {describe_volumes(names)}, which are on different nodes ({places}): "
+                'bring them together with "swarmlet volume move"'
+            )
+        if all(each == names for each in used) or (not holders and set.intersection(*used)):
+            continue  # the first task's choice holds for all
+        candidates = [node for node in nodes if (node.id in holders if holders else _suits(node, group))]
+        if candidates:
+            node = min(candidates, key=lambda node: (load[node.id], node.id))
+            claims |= dict.fromkeys(sorted(names - known), node)
+            load[node.id] += len(names - known)
+    return claims
+
+
+def _pinned_names(spec: pb.ServiceSpec) -> set[str]:
+    """The volumes that all tasks of the service use on one node."""
+    placement = spec.task_template.placement
+    is_global = spec.mode.WhichOneof("mode") in ("global", "global_job")
+    if not placement.pin_volumes or placement.max_replicas == 1 or is_global:
+        return set()
+    return {mount.source for mount in local_mounts(spec.task_template) if "{{" not in mount.source}
+
+
+def _groups(specs: Iterable[pb.ServiceSpec]) -> list[list[pb.ServiceSpec]]:
+    """The services that share volumes, directly or through others."""
+    groups: list[tuple[set[str], list[pb.ServiceSpec]]] = []
+    for spec in specs:
+        if names := _pinned_names(spec):
+            joined = [group for group in groups if group[0] & names]
+            groups = [group for group in groups if not group[0] & names]
+            members = [member for _, others in joined for member in others]
+            groups.append((names.union(*(others for others, _ in joined)), [*members, spec]))
+    return [members for _, members in groups]
+
+
+def _suits(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
+    return (
+        node.status.state == pb.NODE_STATE_READY
+        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+        and node.description.engine.runtime == "docker"
+        and all(node_matches(spec.task_template.placement.constraints, node) for spec in group)
+    )
