@@ -6,6 +6,7 @@ All keys are kept, so that `compose config` shows them; `support` says which of 
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -14,6 +15,7 @@ from swarmlet.compose import schema
 from swarmlet.compose.build_section import BUILD
 from swarmlet.compose.field_types import (
     Count,
+    Duration,
     FieldType,
     Flag,
     Integer,
@@ -116,6 +118,21 @@ class _Command(Command):
 class _SizeOrUnlimited(Size):
     def read(self, value: Any, place: Location) -> str:
         return "-1" if value in (-1, "-1") else super().read(value, place)
+
+
+class _Duration(Duration):
+    """Compose also takes days and weeks."""
+
+    def read(self, value: Any, place: Location) -> str:
+        def in_hours(found: re.Match[str]) -> str:
+            return f"{int(found[1]) * (24 if found[2] == 'd' else 7 * 24)}h"
+
+        return super().read(re.sub(r"(?<![0-9.])([0-9]{1,9})([dw])", in_hours, str(value)), place)
+
+
+class _MemoryLimit(Size):
+    def read(self, value: Any, place: Location) -> str:
+        return "0" if value in (-1, "-1") else super().read(value, place)
 
 
 class _RestartCondition(Word):
@@ -237,11 +254,21 @@ _SERVICE = _whole(
     env_file=_Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
     expose=Items(Scalar()),
     gpus=_Gpus(_DEVICE_REQUEST),
+    healthcheck=_whole(
+        _inner(schema.SERVICE, "healthcheck"),
+        **{
+            key: _Duration(api=kind.api)
+            for key, kind in _inner(schema.SERVICE, "healthcheck").fields.items()
+            if isinstance(kind, Duration)
+        },
+    ),
+    mem_limit=_MemoryLimit(),
     mem_swappiness=Count(least=-1),
     memswap_limit=_SizeOrUnlimited(),
     networks=Attachments(_whole(_inner(schema.SERVICE, "networks"))),
     ports=_Ports(Port(_whole(schema.PORT, published=_PublishedPort()))),
     shm_size=Size(),
+    stop_grace_period=_Duration(api="StopGracePeriod"),
     tmpfs=_Unique(Text(), lambda text: text.partition(":")[0]),
     volumes=_Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
 )

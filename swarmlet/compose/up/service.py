@@ -105,7 +105,8 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
         for key, value in service.get("environment", {}).items()
     }
     for kind in ("configs", "secrets"):
-        service[kind] = [each for each in service.get(kind, ()) if not mounted_file(project, kind, each)]
+        unique = {each.get("target") or each["source"]: each for each in service.get(kind, ())}
+        service[kind] = [each for each in unique.values() if not mounted_file(project, kind, each)]
     if service.get("entrypoint") == []:
         service["entrypoint"] = [""]
     if service.get("healthcheck", {}).get("disable"):
@@ -127,6 +128,7 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     if service.get("pull_policy") == "always" and "image" in service:
         service.pop("build", None)
     _set_networks(project, name, service)
+    _set_ports(service, project.findings.ignored)
     return service
 
 
@@ -155,6 +157,24 @@ def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
             networks[key] = {**(settings or {}), "aliases": [alias for alias in every if alias != name]}
 
 
+def _set_ports(service: dict[str, Any], ignored: set[str]) -> None:
+    """The routing mesh publishes a port once, on one address or on all, and needs a virtual address."""
+    ports: list[dict[str, Any]] = []
+    routed: dict[tuple[int, int, str], dict[str, Any]] = {}
+    for port in service.get("ports", ()):
+        key = (port.get("published", 0), port.get("target", 0), port.get("protocol", "tcp"))
+        first = port if port.get("mode") == "host" else routed.setdefault(key, port)
+        if first is port:
+            ports.append(port)
+        elif {first.get("host_ip"), port.get("host_ip")} & {None, "0.0.0.0", "::"}:
+            first.pop("host_ip", None)
+        else:
+            ignored.add(f"ports.host_ip {port['host_ip']}")
+    service["ports"] = ports
+    if routed and service["deploy"].pop("endpoint_mode", None) == "dnsrr":
+        ignored.add("deploy.endpoint_mode")
+
+
 def _link_names(project: Project, name: str) -> Iterator[str]:
     for service in project.section("services").values():
         for link in service.get("links", ()):
@@ -181,7 +201,8 @@ def _set_privileges(
     service: Mapping[str, Any], container: pb.ContainerSpec, project: Project, directory: Path
 ) -> None:
     privileges = pb.Privileges(privileged=service.get("privileged", False))
-    options = service.get("security_opt", ())
+    written = service.get("security_opt", ())
+    options = [text.lower() if text.startswith("no-new-privileges") else text for text in written]
     set_security_options(
         privileges, options, "security_opt", lambda path: project.read_file(directory / path)
     )

@@ -161,8 +161,11 @@ def _networks(project: Project) -> dict[str, Any]:
 def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str, Any]:
     """The secrets or configs that services get; Compose does not read the others."""
     used = {reference["source"] for service in services.values() for reference in service[kind]}
-    return {
-        key: each if each.get("external") else {**each, "name": object_name(project.name_of(kind, key))}
-        for key, each in project.section(kind).items()
-        if key in used
-    }
+    found = {key: dict(each) for key, each in project.section(kind).items() if key in used}
+    for key, each in found.items():
+        if not each.get("external"):
+            each["name"] = object_name(project.name_of(kind, key))
+            if kind == "configs" and not each.keys() & {"file", "environment"}:
+                # A config cannot be empty.
+                each.setdefault("content", "\n")
+    return found

@@ -44,6 +44,8 @@ GPU = {"Count": -1, "Capabilities": ["gpu"]}
         ("entrypoint: []", "ContainerSpec.Command", [""]),
         ("healthcheck: {test: 'true', disable: true}", "ContainerSpec.Healthcheck.Test", ["NONE"]),
         ("platform: linux/arm64/v8", "Placement.Constraints", ["node.platform.arch==aarch64"]),
+        ("healthcheck: {interval: 1d1s}", "ContainerSpec.Healthcheck.Interval", 86_401 * 10**9),
+        ("stop_grace_period: 1w", "ContainerSpec.StopGracePeriod", 7 * 86_400 * 10**9),
         ("user: a", "RestartPolicy.Condition", "on-failure"),
         ("restart: no", "RestartPolicy.Condition", "none"),
         ("restart: unless-stopped", "RestartPolicy.Condition", "any"),
@@ -100,6 +102,15 @@ def test_key_that_would_break_the_application_is_refused_at_its_line(tmp_path, k
 
     assert str(raised.value).startswith("compose.yaml:1: ")
     assert reason in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "address"), [("0.0.0.0", "[::]", ""), ("127.0.0.1", "[::1]", "127.0.0.1")]
+)
+def test_port_for_both_address_families_is_published_once(tmp_path, one, other, address):
+    spec = web(tmp_path, f"ports: ['{one}:80:80', '{other}:80:80']")
+
+    assert [port.host_ip for port in spec.endpoint_spec.ports] == [address]
 
 
 def test_braces_in_a_variable_are_no_template(tmp_path):
