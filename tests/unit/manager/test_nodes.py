@@ -19,22 +19,27 @@ def test_tasks_of_a_drained_node_move_without_a_delay() -> None:
         cluster.set_node(nodes[0], availability=pb.NODE_AVAILABILITY_DRAIN)
         cluster.run(2)
 
+        assert [t.slot for t in cluster.running() if t.node_id == nodes[1].id] == [1, 2, 3, 4]
+        # The old ones stop once their replacements have been monitored.
+        cluster.run(8)
         assert {t.node_id for t in cluster.running()} == {nodes[1].id}
-        assert [t.slot for t in cluster.running()] == [1, 2, 3, 4]
 
 
-def test_the_task_that_moves_is_stopped_before_its_follower_starts() -> None:
+def test_the_only_task_of_a_service_is_stopped_before_its_replacement_starts() -> None:
     def check(cluster: Cluster) -> None:
         slots = [t.slot for t in cluster.serving()]
         assert len(slots) == len(set(slots))
 
     nodes = [a_node("a"), a_node("b")]
-    with Cluster(*nodes, a_service("web", replicas=4)) as cluster:
+    with Cluster(*nodes, a_service("web", replicas=1)) as cluster:
         cluster.run(1)
         cluster.checks.append(check)
+        (used,) = (node for node in nodes if node.id == cluster.running()[0].node_id)
 
-        cluster.set_node(nodes[0], availability=pb.NODE_AVAILABILITY_DRAIN)
+        cluster.set_node(used, availability=pb.NODE_AVAILABILITY_DRAIN)
         cluster.run(2)
+
+        assert [t.node_id != used.id for t in cluster.running()] == [True]
 
 
 def test_tasks_of_a_node_that_is_down_are_replaced_at_once() -> None:
