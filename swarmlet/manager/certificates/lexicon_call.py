@@ -11,7 +11,7 @@ import json
 import re
 import signal
 import sys
-from argparse import ArgumentParser
+from argparse import Action, ArgumentParser
 from contextlib import redirect_stdout, suppress
 from functools import partial
 from typing import Any
@@ -106,18 +106,30 @@ def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
         raise LookupError(f'it needs more packages on every manager: pip install "dns-lexicon[{name}]"')
     provider_class, parser = load_provider_module(name).Provider, ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)
-    defaults = {action.dest: action.default for action in parser._actions}
+    known = {action.dest: action for action in parser._actions}
+    usage = f"use {', '.join(known).upper()}"
     options = {option.removeprefix(f"lexicon_{name}_"): value for option, value in given.items()}
-    if not options.keys() <= defaults.keys():
+    if not options.keys() <= known.keys():
         # Not the unknown name: it may be a token that was pasted without one.
-        raise LookupError(f"the secret has an unknown option; use {', '.join(defaults).upper()}")
-    # The provider "ddns" looks for the zone among its own options.
-    own = defaults | options | {"domain": zone}
+        raise LookupError(f"the secret has an unknown option; {usage}")
     config = ConfigResolver()  # type: ignore[no-untyped-call]
-    provider = provider_class(config.with_dict({"provider_name": name, "domain": zone, name: own}))
+    try:
+        # The provider "ddns" looks for the zone among its own options.
+        own = {key: _value(action, options.get(key)) for key, action in known.items()} | {"domain": zone}
+        provider = provider_class(config.with_dict({"provider_name": name, "domain": zone, name: own}))
+    except (AttributeError, TypeError, ValueError):
+        raise ValueError(f"an option in the secret is missing or malformed; {usage}") from None
     if name == "ddns":
         provider._run_query = partial(_send_update, own["ddns_server"])
     return provider
+
+
+def _value(option: Action, text: str | None) -> Any:
+    if text is None:
+        return option.default
+    if option.nargs == 0:
+        return text.lower() in ("1", "true", "yes")
+    return option.type(text) if callable(option.type) else text
 
 
 def _send_update(server: str, update: dns.message.Message) -> None:

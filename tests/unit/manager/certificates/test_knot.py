@@ -89,11 +89,13 @@ async def test_failures_of_the_provider_are_explained_without_credentials(knot):
         create(knot, knot.credentials.replace(knot.key, wrong)),
         create(knot, f"{knot.credentials}hush=="),
         create(knot, knot.credentials, name="_acme-challenge.example.org"),
+        create(knot, f"LEXICON_DDNS_AUTH_TOKEN={knot.key}"),
     )
 
     assert errors[0].startswith(f"DNS provider ddns did not create {RECORD}: ") and "signature" in errors[0]
     assert errors[1].endswith("unknown option; use AUTH_TOKEN, DDNS_SERVER")
     assert "cannot find the zone" in errors[2]
+    assert "missing or malformed" in errors[3]
     assert not any(text in error for text in (wrong, knot.key, "hush") for error in errors)
     assert knot.texts() == []
 
