@@ -35,7 +35,7 @@ _POLL_SECONDS = 0.5
 async def ours(options: argparse.Namespace) -> Mapping[str, Outcome]:
     async with overlay_lab() as lab, Board(lab) as board:
         await asyncio.to_thread(router_image.load, lab, traefik.program())
-        await persistently(lab, _use_image)
+        await persistently(lab, use_lab_router)
         spec = web_spec(await create_network(lab, "front"), REPLICAS)
         del spec.endpoint_spec.ports[:]
         spec.endpoint_spec.routes.add(host=NAME, target_port=TARGET)
@@ -51,7 +51,7 @@ async def ours(options: argparse.Namespace) -> Mapping[str, Outcome]:
     return outcomes
 
 
-async def _use_image(client: NodeClient) -> None:
+async def use_lab_router(client: NodeClient) -> None:
     got = await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=CALL_TIMEOUT_SECONDS))
     got.cluster.spec.router.image = router_image.IMAGE
     request = pb.UpdateClusterRequest(version=got.cluster.version.index, spec=got.cluster.spec)

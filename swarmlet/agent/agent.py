@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -21,6 +21,8 @@ from swarmlet.agent.logs import LogPublisher
 from swarmlet.agent.readiness import NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.request_handler import RequestHandler
+from swarmlet.agent.router.hooks import HookRelay
+from swarmlet.agent.router.traffic import RouteKey, RouteTraffic
 from swarmlet.agent.stats import UsageMeter, usages
 from swarmlet.agent.task_store import TableMemory, TaskStore
 from swarmlet.agent.usage_history import UsageHistory
@@ -104,6 +106,7 @@ class Agent:
             reporter=self._reporter,
             now=now,
         )
+        self._worker.routers.hooks = HookRelay(link.call_hook)
         self._readiness = Readiness(runtime, link)
         self._meter = UsageMeter(self._worker)
         self._history = UsageHistory(self._worker)
@@ -211,6 +214,10 @@ class Agent:
     async def usages(self) -> list[tuple[pb.Task, Usage]]:
         """All tasks that run here, with what each has used so far."""
         return await usages(self._worker)
+
+    async def route_traffic(self) -> Mapping[RouteKey, RouteTraffic]:
+        """What this node's router has counted; empty without one."""
+        return await self._worker.routers.traffic() or {}
 
     # ---- sessions
 

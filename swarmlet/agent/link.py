@@ -34,6 +34,9 @@ class ManagerLink(Protocol):
     async def report_networks(self, report: pb.NetworkReport) -> None:
         """Sends the report of an examination to the manager of the present session. Raises SwarmletError."""
 
+    async def call_hook(self, call: pb.HookCall) -> None:
+        """Passes the call of a service's hook on to the leader. Raises SwarmletError."""
+
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:

@@ -12,10 +12,12 @@ from collections.abc import AsyncIterator
 import structlog
 
 from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.router.access_log import redacted
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
+from swarmlet.api.routes.router import is_router
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.runtime.base import LogRecord
 from swarmlet.util.task_set import cancel
@@ -117,7 +119,7 @@ def _line(node_id: str, task: pb.Task, record: LogRecord) -> pb.LogLine:
         node_id=node_id,
         service_id=task.service_id,
         stream=record.stream,
-        data=record.data,
+        data=redacted(record.data) if is_router(task) else record.data,
         details=record.details,
         has_carriage_return=record.has_carriage_return,
     )

@@ -127,6 +127,12 @@ class ManagerClient:
         except grpc.aio.AioRpcError as error:
             raise translate(error) from error
 
+    async def call_hook(self, call: pb.HookCall) -> None:
+        try:
+            await self._dispatcher().CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
+        except grpc.aio.AioRpcError as error:
+            raise translate(error) from error
+
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:

@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import Final
 
+from swarmlet.agent.router.traffic import Totals, TrafficMeter
 from swarmlet.agent.stats import TASKS_MAX, look_at
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
@@ -31,6 +32,10 @@ class _Sample:
     service_ids: tuple[str, ...]
     cpu_percent: array[float]
     memory_bytes: array[float]
+    routed_ids: tuple[str, ...] | None
+    """The services that had requests through this node's router; None without one."""
+    traffic: tuple[array[float], ...]
+    """For each field of `Totals`, its increase per second for these services."""
 
 
 class UsageHistory:
@@ -39,42 +44,58 @@ class UsageHistory:
         self._samples: deque[_Sample] = deque(maxlen=USAGE_POINTS + 1)
         self._cpu_seconds: dict[str, float | None] = {}
         """By the ids of the tasks that had started at the last sample; None if one was not measured."""
+        self._traffic = TrafficMeter()
 
     async def run(self) -> None:
         """Measures until it is cancelled."""
         clock = asyncio.get_running_loop().time
         # Tasks that were taken over have used processors before.
         self._cpu_seconds = dict.fromkeys(machine.task.id for machine in self._worker.machines())
+        self._traffic.measure(await self._worker.routers.traffic())
         since = clock()
         while True:
             await asyncio.sleep(USAGE_STEP_SECONDS)
             used = await self._measure()
+            counted = await self._worker.routers.traffic()
+            routed = self._traffic.measure(counted)
             until, ids = clock(), tuple(used)
             if self._samples and ids == self._samples[-1].service_ids:
                 ids = self._samples[-1].service_ids
             cpu = array("f", (100 * seconds / (until - since) for seconds, _ in used.values()))
-            self._samples.append(_Sample(since, until, ids, cpu, array("f", (m for _, m in used.values()))))
+            memory = array("f", (each for _, each in used.values()))
+            columns = zip(*routed.values(), strict=True)
+            rates = tuple(array("f", (each / (until - since) for each in column)) for column in columns)
+            self._samples.append(
+                _Sample(since, until, ids, cpu, memory, tuple(routed) if counted else None, rates)
+            )
             since = until
 
     def series(self, service_id: str) -> pb.UsageSeries:
         """Of one service's tasks here; without an id, of all."""
         now = asyncio.get_running_loop().time()
         series, samples = pb.UsageSeries(), list(self._samples)
-        position = 0
+        position, traffic = 0, []
         for steps_ago in reversed(range(USAGE_POINTS)):
             at = now - steps_ago * USAGE_STEP_SECONDS
             # The newest sample also stands for the time since.
             while position < len(samples) - 1 and samples[position].until < at:
                 position += 1
             cpu = memory = math.nan
+            rates = None
             if samples and samples[position].since <= at:
                 sample = samples[position]
                 own = [n for n, other in enumerate(sample.service_ids) if service_id in ("", other)]
                 cpu, memory = (
                     sum(values[n] for n in own) for values in (sample.cpu_percent, sample.memory_bytes)
                 )
+                rates = _rates(sample, service_id)
             series.cpu_percent.append(cpu)
             series.memory_bytes.append(memory)
+            traffic.append(rates)
+        if any(traffic):
+            columns = (series.requests, series.errors, series.timed_requests, series.response_seconds)
+            for number, column in enumerate(columns):
+                column.extend(math.nan if each is None else each[number] for each in traffic)
         return series
 
     async def _measure(self) -> dict[str, list[float]]:
@@ -91,3 +112,11 @@ class UsageHistory:
                 used[task.service_id][0] += 0 if earlier is None else max(0, usage.cpu_seconds - earlier)
                 used[task.service_id][1] += usage.memory_bytes
         return used
+
+
+def _rates(sample: _Sample, service_id: str) -> Totals | None:
+    """Returns the traffic of a service's routes per second; None if the node had no router."""
+    if sample.routed_ids is None:
+        return None
+    own = [n for n, other in enumerate(sample.routed_ids) if service_id in ("", other)]
+    return Totals(*(sum(column[n] for n in own) for column in sample.traffic))

@@ -46,6 +46,8 @@ PROJECT_FILES_LEVEL = 4
 PUSHED_IMAGES_LEVEL = 4
 DNS_CHALLENGE_LEVEL = 4
 """Also external account binding, and routes for wildcards."""
+ROUTE_TRAFFIC_LEVEL = 4
+"""The router's access log and login, routes that move between services, and hooks under routed names."""
 PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
 

@@ -110,6 +110,7 @@ class ControlBase(ControlInterface):
                 value.ClearField("overlay_keys")
                 value.ClearField("acme_account")
                 value.ClearField("access_tokens")
+                value.ClearField("router_pull_auth")
                 if value.HasField("notifications"):
                     value.notifications.ClearField("url")
                     value.notifications.ClearField("problems")

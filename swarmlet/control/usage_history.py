@@ -11,12 +11,15 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.taskstate import is_running
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_named, find_node
+from swarmlet.store.routes import router_service
 from swarmlet.store.tables import Tables
 
 ALL_NODES_MAX: Final = 100
-"""In larger swarms, only the nodes that still have a task of the service are asked, also an ended one."""
+"""In larger swarms, only the nodes that still have a task of the service are asked, also an ended one;
+for a service with routes, also those with a router."""
 AT_ONCE_MAX: Final = 16
 NODE_TIMEOUT_SECONDS: Final = 5.0
 TIMEOUT_SECONDS: Final = 20.0
@@ -29,8 +32,11 @@ async def usage_history(
     if request.node:
         service_id, expected = "", {find_node(view, request.node, own_id=own_id).id}
     else:
-        service_id = find_named(view.services, request.service).id
+        service = find_named(view.services, request.service)
+        service_id = service.id
         expected = {task.node_id for task in view.tasks.find("service", service_id) if task.node_id}
+        if service.spec.endpoint_spec.routes and (router := router_service(view)) is not None:
+            expected |= {task.node_id for task in view.tasks.find("service", router.id) if is_running(task)}
     asks_all = bool(service_id) and len(view.nodes) <= ALL_NODES_MAX
     waiting = [
         node.id
@@ -38,7 +44,7 @@ async def usage_history(
         if node.status.state == pb.NODE_STATE_READY and (asks_all or node.id in expected)
     ]
     call = pb.AgentCall(usage_history=pb.UsageHistoryCall(service_id=service_id))
-    cpu, memory = [math.nan] * USAGE_POINTS, [math.nan] * USAGE_POINTS
+    sums = {each.name: [math.nan] * USAGE_POINTS for each in pb.UsageSeries.DESCRIPTOR.fields}
 
     async def ask_nodes() -> None:
         while waiting:
@@ -49,17 +55,15 @@ async def usage_history(
                     aclosing(agents.call(node_id, call)) as answers,
                 ):
                     series = (await anext(answers, pb.AgentAnswer())).usage_history
-                _add(cpu, series.cpu_percent)
-                _add(memory, series.memory_bytes)
+                for name, values in sums.items():
+                    _add(values, getattr(series, name))
                 expected.discard(node_id)
 
     with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as group:
             for _ in range(min(AT_ONCE_MAX, len(waiting))):
                 group.create_task(ask_nodes())
-    yield pb.UsageHistoryResponse(
-        series=pb.UsageSeries(cpu_percent=cpu, memory_bytes=memory), missing_nodes=len(expected)
-    )
+    yield pb.UsageHistoryResponse(series=pb.UsageSeries(**sums), missing_nodes=len(expected))
 
 
 def _add(sums: MutableSequence[float], values: Iterable[float]) -> None:

@@ -43,7 +43,7 @@ def load(lab: Lab, program: Path | None) -> str:
     return DEFAULT_IMAGE if program is None else IMAGE
 
 
-def write(program: Path, file: Path, name: str = IMAGE) -> None:
+def write(program: Path, file: Path, name: str = IMAGE, user: str = "") -> None:
     """As `docker save` would: the tar of a root file system could not have an entry point."""
     with tempfile.TemporaryFile() as layer, tarfile.open(file, "w") as archive:
         with tarfile.open(fileobj=layer, mode="w", dereference=True) as root:
@@ -58,7 +58,7 @@ def write(program: Path, file: Path, name: str = IMAGE) -> None:
         config = {
             "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
             "os": "linux",
-            "config": {"Entrypoint": ["/traefik"]},
+            "config": {"Entrypoint": ["/traefik"], "User": user},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
         }
         manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]

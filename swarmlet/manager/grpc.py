@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
@@ -32,6 +32,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     calls: AgentRpc
     leader_address: Callable[[], str]
     """Where the present leader serves this port, or empty."""
+    call_hook: Callable[[bytes, bool], Awaitable[None]]
 
     async def Session(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentMessage], context: _Context
@@ -55,6 +56,11 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         async with reporting_errors(context, self.leader_address):
             self.reports.take(peer_of(context).node_id, request)
         return pb.NetworkReported()
+
+    async def CallHook(self, request: pb.HookCall, context: _Context) -> pb.HookCalled:  # noqa: N802
+        async with reporting_errors(context, self.leader_address):
+            await self.call_hook(request.digest, request.is_push)
+        return pb.HookCalled()
 
     async def Answer(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context

@@ -8,6 +8,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.routes import router
 from swarmlet.api.routes.proxies import proxy_arguments
+from swarmlet.api.routes.traffic import traffic_arguments
 from swarmlet.control.resources.services import with_spec
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.store.routes import changes_routes, router_service
@@ -41,7 +42,7 @@ class RouterController:
         match change.current:
             case pb.Service() as service if service.spec.name == router.ROUTER_NAME or changes_routes(change):
                 return [_KEY]
-            case pb.Cluster() if change.differs(lambda cluster: cluster.spec.router):
+            case pb.Cluster() if change.differs(lambda each: (each.spec.router, each.router_pull_auth)):
                 return [_KEY]
         return []
 
@@ -70,6 +71,7 @@ def _desired_spec(view: Tables) -> pb.ServiceSpec | None:
     if cluster is None or not view.services.count("routed", True):
         return None
     spec = router_spec(cluster.spec.router)
+    spec.task_template.container_spec.pull_auth = cluster.router_pull_auth
     if current is not None:
         spec.task_template.force_update = current.spec.task_template.force_update
     return spec
@@ -78,7 +80,7 @@ def _desired_spec(view: Tables) -> pb.ServiceSpec | None:
 def router_spec(config: pb.RouterConfig) -> pb.ServiceSpec:
     container = pb.ContainerSpec(
         image=config.image or router.DEFAULT_IMAGE,
-        args=[*_ARGUMENTS, *proxy_arguments(config)],
+        args=[*_ARGUMENTS, *proxy_arguments(config), *traffic_arguments(config)],
         read_only=True,
         capability_drop=["ALL"],
         capability_add=["CAP_NET_BIND_SERVICE"],

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import grpc
@@ -36,6 +37,7 @@ from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
 from swarmlet.control.grpc import add_control_to_server, call, forwarded_author, reporting_errors
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.control.resources.webhooks import call_as_hook
 from swarmlet.dashboard.notify.notifier import Outage, keep_notifying
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.backups.runner import BackupRunner
@@ -262,6 +264,7 @@ class Manager:
                 self._reports,
                 self._calls,
                 leader_address=self.raft.other_leader_address,
+                call_hook=partial(call_as_hook, self._control_for),
             ),
             server,
         )

@@ -30,11 +30,15 @@ from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
 
 
 def check(
-    stack: Stack, state: State, specs: Mapping[str, pb.ServiceSpec], removed: Collection[pb.Service]
+    stack: Stack,
+    state: State,
+    specs: Mapping[str, pb.ServiceSpec],
+    removed: Collection[pb.Service],
+    moving: Collection[str],
 ) -> tuple[list[str], list[str]]:
     """The services' keys, ordered so that each finds its ports free; and all errors.
 
-    `specs` are the stack's services as they will be sent.
+    `specs` are the stack's services as they will be sent. `moving` names the routes of `route_moves`.
     """
     view = _copy(state)
     for service in removed:
@@ -53,7 +57,7 @@ def check(
             _check_service(view, spec, current)
         except SwarmletError as error:
             problems.append(f"service {spec.name}: {error}")
-    keys, taken = _by_free_ports(view, specs, state.services)
+    keys, taken = _by_free_ports(view, specs, state.services, moving)
     return keys, [*problems, *taken]
 
 
@@ -185,7 +189,10 @@ def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service 
 
 
 def _by_free_ports(
-    view: Tables, specs: Mapping[str, pb.ServiceSpec], existing: Mapping[str, pb.Service]
+    view: Tables,
+    specs: Mapping[str, pb.ServiceSpec],
+    existing: Mapping[str, pb.Service],
+    moving: Collection[str],
 ) -> tuple[list[str], list[str]]:
     """The keys, services that give up a port before those that take it; and errors for ports in use."""
     ordered: list[str] = []
@@ -197,7 +204,7 @@ def _by_free_ports(
             current = existing.get(spec.name) or pb.Service(id=key)
             if current.spec.endpoint_spec != spec.endpoint_spec:
                 try:
-                    check_ports(view, spec, service_id=current.id)
+                    check_ports(view, spec, service_id=current.id, moving_routes=moving)
                 except SwarmletError as error:
                     refused[key] = f"service {spec.name}: {error}"
                     continue

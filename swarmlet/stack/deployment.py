@@ -9,15 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
-from swarmlet.api.routes.spec import route_name
+from swarmlet.api.routes.spec import in_order, route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
+from swarmlet.stack.route_moves import Handover, RouteMove
 from swarmlet.stack.state import Cluster
 
 _ATTEMPTS: Final = 10
@@ -57,6 +59,7 @@ class Deployment:
         self._progress = progress
         self._is_edit = is_edit
         self._ids = dict(plan.ids)
+        self._moving = sorted({route_name(move.route) for move in plan.moves})
         self._other_users = {change.key for change in plan.other_users}
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
@@ -77,25 +80,62 @@ class Deployment:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
         # Before the services, which may need their ports.
         for service in plan.removed:
-            self._progress.report(f"Removing service {service.spec.name}")
-            with _failing_to(f"remove service {service.spec.name}"), suppress(NotFound):
-                await self._cluster("remove_service", service_id=service.id)
+            if not self._moves_from(service, Handover.REMOVED):
+                await self._remove(service)
+        for move in plan.moves:
+            target = next(change.spec.name for change in plan.services if change.key == move.target)
+            self._progress.report(
+                f"Moving route {route_name(move.route)} from {move.source.spec.name} to {target}"
+            )
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
         for key, service in plan.untouched.items():
             self._follow(key, service, is_changed=False)
-        postponed = _postponed(plan.services)
+        postponed = _postponed(plan.services, plan.moves)
         postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
         for change in list(self.pending.values()):
             if change.key not in postponed:
                 await self._deploy(change)
         while self.pending:
             await self._deploy_what_can(postponed)
+        await self._finish_moves()
 
-    async def _create(self, kind: str, spec: Any) -> Any:
+    def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
+        source_id = "" if service is None else service.id
+        return [move for move in self._plan.moves if (move.source.id, move.handover) == (source_id, handover)]
+
+    async def _finish_moves(self) -> None:
+        """Takes routes from the services that still have them, once their new owners are up."""
+        for service in self._plan.removed:
+            targets = [move.target for move in self._moves_from(service, Handover.REMOVED)]
+            if targets and await self._may_give_up_routes(service, targets):
+                await self._remove(service)
+        for change in self._plan.services:
+            targets = [move.target for move in self._moves_from(change.current, Handover.KEEPS)]
+            if not targets or change.current is None or change.key in self.refused:
+                continue
+            # A second update would end its own rollout's chance to roll back.
+            await self._progress.wait(partial(self._is_decided, [change.key]))
+            if not self._obstacle([change.key]) and await self._may_give_up_routes(change.current, targets):
+                with _failing_to(f"update service {change.spec.name}"):
+                    await self._update(self._spec_of(change), change.current)
+
+    async def _may_give_up_routes(self, service: pb.Service, targets: Sequence[str]) -> bool:
+        """Waits for the new owners of a service's routes, and returns whether they have come up."""
+        await self._progress.wait(partial(self._is_decided, targets))
+        if obstacle := self._obstacle(targets):
+            self.refused[service.id] = f"service {service.spec.name} keeps its routes: their move {obstacle}"
+        return not obstacle
+
+    async def _remove(self, service: pb.Service) -> None:
+        self._progress.report(f"Removing service {service.spec.name}")
+        with _failing_to(f"remove service {service.spec.name}"), suppress(NotFound):
+            await self._cluster("remove_service", service_id=service.id)
+
+    async def _create(self, kind: str, spec: Any, **fields: Any) -> Any:
         self._progress.report(f"Creating {kind} {spec.name}")
         with _failing_to(f"create {kind} {spec.name}"):
-            return await self._cluster(f"create_{kind}", spec=spec)
+            return await self._cluster(f"create_{kind}", spec=spec, **fields)
 
     async def _store(self, change: PayloadChange) -> str:
         """Returns the id that the secret or config has now."""
@@ -122,17 +162,16 @@ class Deployment:
 
     async def _deploy_what_can(self, needs: Mapping[str, Sequence[str]]) -> None:
         """Waits until the needs of a pending service are met, or cannot be."""
-
-        def is_decided(key: str) -> bool:
-            return bool(self._obstacle(needs[key])) or all(map(self._progress.is_up, needs[key]))
-
-        await self._progress.wait(lambda: any(map(is_decided, self.pending)))
+        await self._progress.wait(lambda: any(self._is_decided(needs[key]) for key in self.pending))
         for key, change in list(self.pending.items()):
             if obstacle := self._obstacle(needs[key]):
                 self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
                 del self.pending[key]
-            elif is_decided(key):
+            elif self._is_decided(needs[key]):
                 await self._deploy(change)
+
+    def _is_decided(self, needs: Sequence[str]) -> bool:
+        return bool(self._obstacle(needs)) or all(map(self._progress.is_up, needs))
 
     def _obstacle(self, needs: Sequence[str]) -> str:
         """Names one of the services that will not run; empty if there is none."""
@@ -142,12 +181,20 @@ class Deployment:
                 return f"depends on {self._plan.stack.name}_{need}{reason and f', which {reason}'}"
         return ""
 
-    async def _deploy(self, change: ServiceChange) -> None:
-        spec, service, is_changed = deepcopy(change.spec), change.current, change.is_changed
+    def _spec_of(self, change: ServiceChange) -> pb.ServiceSpec:
+        spec = deepcopy(change.spec)
         refer_by_id(spec, {**self._ids, **change.kept_versions})
+        return spec
+
+    async def _deploy(self, change: ServiceChange) -> None:
+        spec, service, is_changed = self._spec_of(change), change.current, change.is_changed
+        if kept := [move.route for move in self._moves_from(service, Handover.KEEPS)]:
+            routes = in_order([*change.spec.endpoint_spec.routes, *kept])
+            del spec.endpoint_spec.routes[:]
+            spec.endpoint_spec.routes.extend(routes)
         warnings: Sequence[str] = ()
         if service is None:
-            response = await self._create("service", spec)
+            response = await self._create("service", spec, moving_routes=self._moving)
             service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
             warnings = response.warnings
         else:
@@ -175,7 +222,11 @@ class Deployment:
             keep_scale(requested.mode, current.spec.mode)
             version = current.version.index
             return await self._cluster(
-                "update_service", service_id=current.id, version=version, spec=requested
+                "update_service",
+                service_id=current.id,
+                version=version,
+                spec=requested,
+                moving_routes=self._moving,
             )
 
         for _ in range(_ATTEMPTS - 1):
@@ -198,20 +249,23 @@ def _failing_to(action: str) -> Iterator[None]:
         raise
 
 
-def _postponed(services: Sequence[ServiceChange]) -> dict[str, Sequence[str]]:
+def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) -> dict[str, Sequence[str]]:
     """By key, the services that have to wait, with those that they wait for."""
     postponed: dict[str, Sequence[str]] = {}
     holders: dict[Hashable, list[str]] = {}
+    moving = {route_name(move.route) for move in moves}
     for change in services:
         # It must also wait for services that have its port now, and will give it up.
         needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
         # And for its login services, which must exist first.
         logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
         needs += [each.key for each in services if each.spec.name in logins and each.key in postponed]
+        needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
         if needs and change.starts_rollout:
             postponed[change.key] = [*dict.fromkeys(needs)]
             for port in () if change.current is None else _published(change.current.spec):
-                holders.setdefault(port, []).append(change.key)
+                if port not in moving:
+                    holders.setdefault(port, []).append(change.key)
     _break_cycles(postponed)
     return postponed
 

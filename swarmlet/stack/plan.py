@@ -14,12 +14,14 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.routes.spec import route_name
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.stack.checks import check, refused_users
 from swarmlet.stack.references import Ids, refer_by_id, versions_of
+from swarmlet.stack.route_moves import RouteMove, plan_moves
 from swarmlet.stack.state import State, payloads_of
 
 _IN_FILES = {
@@ -112,6 +114,7 @@ class Plan:
     ids: Ids
     """Those that stay valid."""
     warnings: Sequence[str]
+    moves: Sequence[RouteMove]
 
 
 def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False) -> Plan:
@@ -124,7 +127,8 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
     kept = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
     specs = {key: _completed(spec, state, {**ids, **kept[key]}) for key, spec in stack.services.items()}
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
-    keys, problems = check(stack, state, specs, removed)
+    moves = plan_moves(state, specs, stack.needs, removed)
+    keys, problems = check(stack, state, specs, removed, {route_name(move.route) for move in moves})
     if not force:
         problems += _overwritten(payloads)
     left_out = {
@@ -149,6 +153,7 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
         untouched={key: state.services[name] for key, name in left_out.items()},
         ids=ids,
         warnings=[*_kept_networks(stack, state), *_early_data(state, payloads)],
+        moves=moves,
     )
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.routes.spec import route_name, target_ports
 from swarmlet.store.tables import Tables
@@ -33,12 +35,19 @@ def changes_routes(change: Change) -> bool:
     return isinstance(change.current, pb.Service) and _routes_of(change.old) != _routes_of(change.new)
 
 
-def route_conflict(view: Tables, spec: pb.ServiceSpec) -> str:
-    """Names a route of the spec that another service has; empty if there is none."""
-    for route in spec.endpoint_spec.routes:
-        for holder in view.services.find("route", route_name(route)):
-            if holder.spec.name != spec.name:
-                return f"route {route_name(route)} is already in use by service {holder.spec.name}"
+def route_conflict(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = ()) -> str:
+    """Names a route that the spec would gain, and that another service has; empty if there is none.
+
+    The routes in `moving` may be those of another service of the same stack.
+    """
+    stack = spec.labels.get(STACK_LABEL)
+    for name in map(route_name, spec.endpoint_spec.routes):
+        holders = view.services.find("route", name)
+        if any(holder.spec.name == spec.name for holder in holders):
+            continue
+        for holder in holders:
+            if not (name in moving and stack and holder.spec.labels.get(STACK_LABEL) == stack):
+                return f"route {name} is already in use by service {holder.spec.name}"
     return ""
 
 

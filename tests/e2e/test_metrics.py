@@ -121,7 +121,9 @@ def _answers(url: str) -> bool:
 def _names() -> set[str]:
     """Of what is told on any machine: in this lab, the daemons publish ports themselves."""
     reported = (
-        metric for metric in all_metrics() if metric.by not in (Scope.ENGINE, Scope.KERNEL, Scope.IPVS)
+        metric
+        for metric in all_metrics()
+        if metric.by not in (Scope.ENGINE, Scope.KERNEL, Scope.IPVS, Scope.ROUTER)
     )
     return {m.name + ("_bucket" if m.kind is Kind.HISTOGRAM else "") for m in reported}
 

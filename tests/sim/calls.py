@@ -123,6 +123,9 @@ class AgentLink(ManagerClient):
         self._node_id = node_id
         self._calls = calls
 
+    async def call_hook(self, call: pb.HookCall) -> None:
+        raise NotImplementedError
+
     async def report_networks(self, report: pb.NetworkReport) -> None:
         def method(manager: Callee) -> Any:
             async def take(report: pb.NetworkReport) -> None:

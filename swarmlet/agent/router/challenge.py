@@ -1,4 +1,4 @@
-"""Answers ACME's HTTP challenges (RFC 8555, 8.3), which the router passes on with the thumbprint."""
+"""Answers what the router passes on to its agent: ACME's HTTP challenges (RFC 8555, 8.3), and hooks."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from swarmlet.agent.router.config import CHALLENGE_PATH, THUMBPRINT_HEADER
+from swarmlet.agent.router.hooks import HookRelay
+from swarmlet.api.routes.traffic import HOOK_PATH
+from swarmlet.transport.hooks import respond_to_hook
 
 # The token is sent back, so it must never be markup.
 _CHALLENGE = re.compile(re.escape(CHALLENGE_PATH) + r"([A-Za-z0-9_-]{1,256})")
@@ -17,9 +20,17 @@ _SHUTDOWN_SECONDS = 0.1
 
 
 @asynccontextmanager
-async def answering_challenges(listener: socket.socket) -> AsyncIterator[None]:
+async def answering_challenges(
+    listener: socket.socket, hooks: HookRelay | None = None
+) -> AsyncIterator[None]:
     """Serves on the socket, and closes it."""
-    runner = web.ServerRunner(web.Server(_respond, access_log=None), shutdown_timeout=_SHUTDOWN_SECONDS)
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        if hooks is not None and request.method == "POST" and request.path.startswith(HOOK_PATH):
+            return await respond_to_hook(request, request.path.removeprefix(HOOK_PATH), hooks.call)
+        return _challenge(request)
+
+    runner = web.ServerRunner(web.Server(respond, access_log=None), shutdown_timeout=_SHUTDOWN_SECONDS)
     await runner.setup()
     try:
         await web.SockSite(runner, listener).start()
@@ -29,7 +40,7 @@ async def answering_challenges(listener: socket.socket) -> AsyncIterator[None]:
         listener.close()
 
 
-async def _respond(request: web.BaseRequest) -> web.Response:
+def _challenge(request: web.BaseRequest) -> web.Response:
     challenge, thumbprint = _CHALLENGE.fullmatch(request.path), request.headers.get(THUMBPRINT_HEADER)
     if challenge is None or not thumbprint or request.method not in ("GET", "HEAD"):
         return web.Response(status=404, text="404 page not found\n")

@@ -11,6 +11,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Final
 
 from swarmlet.agent.router.default_certificate import default_certificate
@@ -23,9 +24,10 @@ from swarmlet.agent.router.options import (
     traefik_name,
 )
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import real_routes
+from swarmlet.api.routes.older_nodes import is_guarded, real_routes
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
 from swarmlet.api.routes.spec import route_name, target_in_endpoint, wildcard_of
+from swarmlet.api.routes.traffic import HOOK_PATH
 from swarmlet.network.table import EndpointTable
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
@@ -43,7 +45,11 @@ _MIDDLEWARES: Final = {
 }
 # Idle connections end before servers close them (2 s is common), which would fail a request on its way.
 # That also tells a draining task's last request from a connection that is merely kept.
-_TRANSPORT: Final = {"forwardingTimeouts": {"dialTimeout": "2s", "idleConnTimeout": "1s"}}
+_TRANSPORT: Final = {
+    "forwardingTimeouts": {"dialTimeout": "2s", "idleConnTimeout": "1s"},
+    # Traefik's usual limit. A transport with a name would get Go's, which is 2.
+    "maxIdleConnsPerHost": 200,
+}
 
 Json = dict[str, Any]
 
@@ -71,19 +77,20 @@ def traefik_config(
     transports: Json = {"tasks": _TRANSPORT}
     options = OptionTranslator(table, access, routers, middlewares)
     hosts = _host_rules(route.host for service in table.services for route in real_routes(service))
-    for service in table.services:
-        tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, ingress_id)) if service.routes else []
-        for route in real_routes(service):
-            name = traefik_name(route)
-            options.add_route(route, hosts[route.host], _router(route, hosts[route.host], name))
-            services[name] = _route_balancer(route, tasks, transports)
+    for route, tasks in _serving_services(table):
+        name = traefik_name(route)
+        options.add_route(route, hosts[route.host], _router(route, hosts[route.host], name))
+        services[name] = _route_balancer(route, tasks, transports)
     # One rule for all names: Traefik builds every rule again at every change.
     is_routed = _any_host(hosts)
     if hosts:
         routers["http:redirect"] = _on_http(is_routed, 1, "to-https", "noop@internal")
         services[UNAVAILABLE] = _balancer([])
+        _add_hooks(routers, services)
+        if access.keeps_paths:
+            _refuse_dot_segments(routers, middlewares)
     if hosts and thumbprint:
-        rule = f"{is_routed} && PathPrefix(`{CHALLENGE_PATH}`)"
+        rule = f"PathPrefix(`{CHALLENGE_PATH}`) && {is_routed}"
         challenge = routers["http:challenge"] = _on_http(rule, PRIORITY_MAX, "thumbprint", "acme:challenge")
         # A proxy in front may redirect the authority to HTTPS.
         routers["https:challenge"] = challenge | {"entryPoints": ["https"], "tls": {}}
@@ -176,6 +183,44 @@ def _on_http(rule: str, priority: int, middleware: str, service: str) -> Json:
         "middlewares": [middleware],
         "service": service,
     }
+
+
+def _add_hooks(routers: Json, services: Json) -> None:
+    """Leads the calls of hooks to the agent. Their paths are secret, so they are not logged."""
+    router = {
+        "rule": f"PathPrefix(`{HOOK_PATH}`)",
+        "priority": PRIORITY_MAX,
+        "service": "agent:hooks",
+        "observability": {"accessLogs": False},
+    }
+    routers["http:hooks"] = router | {"entryPoints": ["http"]}
+    routers["https:hooks"] = router | {"entryPoints": ["https"], "tls": {}}
+    services["agent:hooks"] = _balancer([f"http://127.0.0.1:{CHALLENGE_PORT}"])
+
+
+def _refuse_dot_segments(routers: Json, middlewares: Json) -> None:
+    """Refuses paths like /api/../admin, which a task would resolve to one outside of its route."""
+    # No client has this address.
+    middlewares["refuse"] = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
+    rule = "PathRegexp(`/[.][.]?(/|$)`)"
+    router = routers["http:dots"] = _on_http(rule, PRIORITY_MAX - 1, "refuse", UNAVAILABLE)
+    routers["https:dots"] = router | {"entryPoints": ["https"], "tls": {}}
+
+
+def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, list[tuple[pb.TaskEndpoint, str]]]]:
+    """Yields each route with the active tasks of its service.
+
+    While a route moves, two services have it. The one with tasks for it serves; of two such, the guarded one.
+    """
+    candidates = defaultdict(list)
+    for service in (each for each in table.services if each.routes):
+        tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, table.ingress_id))
+        for route in real_routes(service):
+            serves = not route.target_port or any(target_in_endpoint(route, task) for task, _ in tasks)
+            rank = (serves, is_guarded(route), service.service_id)
+            candidates[route_name(route)].append((rank, route, tasks))
+    for each in candidates.values():
+        yield max(each, key=itemgetter(0))[1:]
 
 
 def _route_balancer(route: pb.Route, tasks: Iterable[tuple[pb.TaskEndpoint, str]], transports: Json) -> Json:

@@ -14,10 +14,12 @@ from pathlib import Path
 
 from swarmlet.agent.router.challenge import answering_challenges
 from swarmlet.agent.router.config import MARKER_STATUS
+from swarmlet.agent.router.hooks import HookRelay
 from swarmlet.api.routes.router import AGENT_PORT, CHALLENGE_PORT
 from swarmlet.network.netlink.namespaces import Namespace
 
 _PROBE_SECONDS = 2.0
+_RESPONSE_BYTES_MAX = 64 << 20
 _ESTABLISHED = "01"
 """As /proc/net/tcp shows it."""
 
@@ -28,29 +30,42 @@ class Instance:
 
     async def has_marker(self, marker: str) -> bool:
         """Whether the router serves with the configuration that has this marker."""
-        loop = asyncio.get_running_loop()
-        try:
-            with await self._namespace.run(socket.socket) as connection:
-                connection.setblocking(False)
-                async with asyncio.timeout(_PROBE_SECONDS):
-                    await loop.sock_connect(connection, ("127.0.0.1", AGENT_PORT))
-                    await loop.sock_sendall(connection, f"GET {marker} HTTP/1.0\r\n\r\n".encode())
-                    response = await loop.sock_recv(connection, 1024)
-        except OSError:
-            return False
-        return response.split()[1:2] == [b"%d" % MARKER_STATUS]
+        return await self._get(marker, MARKER_STATUS) is not None
+
+    async def metrics(self) -> str | None:
+        """Returns Traefik's metrics in Prometheus' format; None if it does not answer."""
+        body = await self._get("/metrics", 200)
+        return None if body is None else body.decode(errors="replace")
 
     async def peers(self) -> set[str]:
         """The IPv4 addresses that the router has a connection with."""
         return await self._namespace.run(_peers)
 
+    async def _get(self, path: str, status: int) -> bytes | None:
+        """Returns the body of the response, if it has this status."""
+        loop, response = asyncio.get_running_loop(), bytearray()
+        try:
+            with await self._namespace.run(socket.socket) as connection:
+                connection.setblocking(False)
+                async with asyncio.timeout(_PROBE_SECONDS):
+                    await loop.sock_connect(connection, ("127.0.0.1", AGENT_PORT))
+                    await loop.sock_sendall(connection, f"GET {path} HTTP/1.0\r\n\r\n".encode())
+                    while data := await loop.sock_recv(connection, 1 << 16):
+                        response += data
+                        if len(response) > _RESPONSE_BYTES_MAX:
+                            return None
+        except OSError:
+            return None
+        head, _, body = bytes(response).partition(b"\r\n\r\n")
+        return body if head.split()[1:2] == [b"%d" % status] else None
+
 
 @asynccontextmanager
-async def entered(pid: int) -> AsyncIterator[Instance]:
-    """The router with this process; meanwhile its challenges are answered. Raises NotFound or OSError."""
-    with closing(await asyncio.to_thread(Namespace, Path(f"/proc/{pid}/ns/net"))) as namespace:
+async def entered(path: Path, hooks: HookRelay | None) -> AsyncIterator[Instance]:
+    """The router in this namespace, whose challenges and hooks are answered. Raises NotFound or OSError."""
+    with closing(await asyncio.to_thread(Namespace, path)) as namespace:
         listener = await namespace.run(lambda: socket.create_server(("127.0.0.1", CHALLENGE_PORT)))
-        async with answering_challenges(listener):
+        async with answering_challenges(listener, hooks):
             yield Instance(namespace)
 
 

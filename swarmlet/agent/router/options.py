@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -41,6 +42,8 @@ class Access:
     passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
     """As in RoutePasswords."""
     trusted_proxies: Sequence[str] = ()
+    keeps_paths: bool = False
+    """Traefik does not resolve "." and ".." in paths before it chooses a route."""
 
 
 class OptionTranslator:
@@ -50,10 +53,13 @@ class OptionTranslator:
         self._access = access
         self._routers = routers
         self._middlewares = middlewares
+        # The requests of a route that is moving may go to another service, which must not decide on logins.
+        owners = Counter(route_name(route) for service in table.services for route in real_routes(service))
         self._routes_to = {
             (service.service_name, route.target_port): route
             for service in table.services
             for route in reversed(real_routes(service))
+            if owners[route_name(route)] == 1
         }
         self._from_proxy = " || ".join(f"ClientIP(`{each}`)" for each in access.trusted_proxies)
 

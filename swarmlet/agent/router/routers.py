@@ -16,11 +16,14 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.agent.router.config import TraefikConfig, credentials_in, traefik_config
+from swarmlet.agent.router.hooks import HookRelay
 from swarmlet.agent.router.options import Access, passwords_in
+from swarmlet.agent.router.traffic import RouteKey, RouteTraffic, route_traffic
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.api.routes.proxies import trusted_proxies_of
 from swarmlet.api.routes.router import is_router
+from swarmlet.api.routes.traffic import keeps_paths
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskController, TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
@@ -56,6 +59,8 @@ class _Router:
 
 class Routers:
     def __init__(self) -> None:
+        self.hooks: HookRelay | None = None
+        """Takes the calls of hooks under routed names."""
         self._table = EndpointTable()
         self._certificates: dict[str, pb.KeyPair] = {}
         self._thumbprint = ""
@@ -118,6 +123,14 @@ class Routers:
                 return
             await asyncio.sleep(POLL_SECONDS_MAX / 2)
 
+    async def traffic(self) -> dict[RouteKey, RouteTraffic] | None:
+        """Returns what the router has counted: nothing without one, and None if it does not answer."""
+        instance = next((router.instance for router in self._routers if router.instance), None)
+        if instance is None:
+            return None if self._expected else {}
+        metrics = await instance.metrics()
+        return None if metrics is None else await asyncio.to_thread(route_traffic, metrics, self._table)
+
     @asynccontextmanager
     async def running(self, task: pb.Task, controller: TaskController) -> AsyncIterator[None]:
         """Starts any task. A router runs once it has applied its configuration, which is then kept current.
@@ -138,8 +151,9 @@ class Routers:
         await controller.start()
         async with AsyncExitStack() as stack:
             try:
-                status = controller.container_status() or pb.ContainerStatus()
-                instance = await stack.enter_async_context(entered(status.pid))
+                if (namespace := controller.network_namespace()) is None:
+                    raise NotFound("the router has no container")
+                instance = await stack.enter_async_context(entered(namespace, self.hooks))
             except NotFound:
                 # It has ended, and the controller knows why.
                 await controller.wait()
@@ -208,7 +222,7 @@ class Routers:
         return True
 
     async def _config(self, router: _Router) -> TraefikConfig:
-        access = Access(self._passwords, trusted_proxies_of(router.task))
+        access = Access(self._passwords, trusted_proxies_of(router.task), keeps_paths(router.task))
         return await asyncio.to_thread(
             traefik_config, self._table, self._certificates, self._thumbprint, access
         )

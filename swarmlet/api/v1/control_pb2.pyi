@@ -151,6 +151,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_MANAGER_TOKEN_FIELD_NUMBER: _builtins.int
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     NOTIFY_URL_FIELD_NUMBER: _builtins.int
+    ROUTER_PULL_AUTH_FIELD_NUMBER: _builtins.int
     RESUME_SCHEDULES_FIELD_NUMBER: _builtins.int
     RELEASE_TASKS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
@@ -160,6 +161,8 @@ class UpdateClusterRequest(_message.Message):
     rotate_unlock_key: _builtins.bool
     notify_url: _builtins.str
     """Where the leader posts problems; empty: nowhere. Absent: as before."""
+    router_pull_auth: _builtins.bytes
+    """The login for the router's image. Empty: as before, unless the image is now in another registry."""
     resume_schedules: _builtins.bool
     """Ends the pause that began with `swarm restore`."""
     release_tasks: _builtins.bool
@@ -176,12 +179,13 @@ class UpdateClusterRequest(_message.Message):
         rotate_manager_token: _builtins.bool = ...,
         rotate_unlock_key: _builtins.bool = ...,
         notify_url: _builtins.str | None = ...,
+        router_pull_auth: _builtins.bytes = ...,
         resume_schedules: _builtins.bool = ...,
         release_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "release_tasks", b"release_tasks", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "release_tasks", b"release_tasks", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__notify_url: _TypeAlias = _typing.Literal["notify_url"]  # noqa: Y015
     _WhichOneofArgType__notify_url: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url"]  # noqa: Y015
@@ -525,18 +529,24 @@ class CreateServiceRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
+    @_builtins.property
+    def moving_routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in UpdateServiceRequest."""
+
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         spec: _specs_pb2.ServiceSpec | None = ...,
+        moving_routes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -580,6 +590,7 @@ class UpdateServiceRequest(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
+    MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
     version: _builtins.int
@@ -592,6 +603,12 @@ class UpdateServiceRequest(_message.Message):
     """Keep the spec, and let its rollout go on beyond the canaries."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
+    @_builtins.property
+    def moving_routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of routes that another service of the same stack may still have, until the deployment takes
+        them from it. From feature level 4 on.
+        """
+
     def __init__(
         self,
         *,
@@ -603,10 +620,11 @@ class UpdateServiceRequest(_message.Message):
         revision: _builtins.int = ...,
         rebalance: _builtins.bool = ...,
         promote: _builtins.bool = ...,
+        moving_routes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1802,3 +1802,42 @@ class RelayOrder(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RelayOrder: _TypeAlias = RelayOrder  # noqa: Y015
+
+@_typing.final
+class HookCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    IS_PUSH_FIELD_NUMBER: _builtins.int
+    digest: _builtins.bytes
+    """SHA-256 of the secret."""
+    is_push: _builtins.bool
+    """False: only finds out whether the hook exists."""
+    def __init__(
+        self,
+        *,
+        digest: _builtins.bytes = ...,
+        is_push: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "is_push", b"is_push"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HookCall: _TypeAlias = HookCall  # noqa: Y015
+
+@_typing.final
+class HookCalled(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HookCalled: _TypeAlias = HookCalled  # noqa: Y015

@@ -63,6 +63,11 @@ class DispatcherStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.FromString,
                 _registered_method=True)
+        self.CallHook = channel.unary_unary(
+                '/swarmlet.v1.Dispatcher/CallHook',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.FromString,
+                _registered_method=True)
 
 
 class DispatcherServicer:
@@ -101,6 +106,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CallHook(self, request, context):
+        """Passes on a call of a service's hook that has come through the node's router.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DispatcherServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -123,6 +135,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.Answer,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.SerializeToString,
+            ),
+            'CallHook': grpc.unary_unary_rpc_method_handler(
+                    servicer.CallHook,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -241,6 +258,33 @@ class Dispatcher:
             '/swarmlet.v1.Dispatcher/Answer',
             swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CallHook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Dispatcher/CallHook',
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,8 @@ class DispatcherStub:
     ReportNetworks: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NetworkReport, _dispatcher_pb2.NetworkReported]
     Answer: _grpc.StreamStreamMultiCallable[_operations_pb2.AgentAnswer, _operations_pb2.ExecInput]
     """Answers an AgentCall. The manager ends the stream when nobody wants the answer any more."""
+    CallHook: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HookCall, _dispatcher_pb2.HookCalled]
+    """Passes on a call of a service's hook that has come through the node's router."""
 
 @_typing.type_check_only
 class DispatcherAsyncStub(DispatcherStub):
@@ -68,6 +70,8 @@ class DispatcherAsyncStub(DispatcherStub):
     ReportNetworks: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NetworkReport, _dispatcher_pb2.NetworkReported]  # type: ignore[assignment]
     Answer: _aio.StreamStreamMultiCallable[_operations_pb2.AgentAnswer, _operations_pb2.ExecInput]  # type: ignore[assignment]
     """Answers an AgentCall. The manager ends the stream when nobody wants the answer any more."""
+    CallHook: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HookCall, _dispatcher_pb2.HookCalled]  # type: ignore[assignment]
+    """Passes on a call of a service's hook that has come through the node's router."""
 
 class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     """Any node with a certificate of the cluster. A manager that does not lead ends
@@ -108,5 +112,13 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecInput], _abc.AsyncIterator[_operations_pb2.ExecInput]]:
         """Answers an AgentCall. The manager ends the stream when nobody wants the answer any more."""
+
+    @_abc_1.abstractmethod
+    def CallHook(
+        self,
+        request: _dispatcher_pb2.HookCall,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.HookCalled, _abc.Awaitable[_dispatcher_pb2.HookCalled]]:
+        """Passes on a call of a service's hook that has come through the node's router."""
 
 def add_DispatcherServicer_to_server(servicer: DispatcherServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -554,6 +554,7 @@ class Cluster(_message.Message):
     ACCESS_TOKENS_FIELD_NUMBER: _builtins.int
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
+    ROUTER_PULL_AUTH_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
@@ -569,6 +570,8 @@ class Cluster(_message.Message):
     """A user removed the ingress network: none is made by itself any more."""
     feature_level: _builtins.int
     """What every manager knows, so that it may be used; see swarmlet/api/features.py. It only rises."""
+    router_pull_auth: _builtins.bytes
+    """The login for the router's image. Never told to users. From feature level 4 on."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -635,11 +638,12 @@ class Cluster(_message.Message):
         access_tokens: _abc.Iterable[Global___AccessToken] | None = ...,
         notifications: Global___Notifications | None = ...,
         backups: Global___ClusterBackups | None = ...,
+        router_pull_auth: _builtins.bytes = ...,
         recovery: Global___Recovery | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -287,21 +287,43 @@ class UsageSeries(_message.Message):
 
     CPU_PERCENT_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    TIMED_REQUESTS_FIELD_NUMBER: _builtins.int
+    RESPONSE_SECONDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cpu_percent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Of one CPU."""
 
     @_builtins.property
     def memory_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Of a service's routes, each per second. Empty from nodes without a router."""
+
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Responses with a status from 500 on."""
+
+    @_builtins.property
+    def timed_requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Requests without WebSockets and event streams, and the time that they took."""
+
+    @_builtins.property
+    def response_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
     def __init__(
         self,
         *,
         cpu_percent: _abc.Iterable[_builtins.float] | None = ...,
         memory_bytes: _abc.Iterable[_builtins.float] | None = ...,
+        requests: _abc.Iterable[_builtins.float] | None = ...,
+        errors: _abc.Iterable[_builtins.float] | None = ...,
+        timed_requests: _abc.Iterable[_builtins.float] | None = ...,
+        response_seconds: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "memory_bytes", b"memory_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "errors", b"errors", "memory_bytes", b"memory_bytes", "requests", b"requests", "response_seconds", b"response_seconds", "timed_requests", b"timed_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,8 +9,9 @@ from urllib.parse import urlsplit
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.disks import validate_cleanup
-from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, require_feature
+from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, ROUTE_TRAFFIC_LEVEL, require_feature
+from swarmlet.api.routes.router import DEFAULT_IMAGE, why_no_routes
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
@@ -22,6 +23,7 @@ from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.control.validation.route_options import check_proxies
 from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
+from swarmlet.registry.reference import have_same_registry
 from swarmlet.store.backups import queue_run
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -59,6 +61,7 @@ class Clusters(ControlBase):
                     queue_run(changed.backups.state, self.now())
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
+            _follow_router_config(transaction.view, current, changed, request.router_pull_auth)
             if request.HasField("notify_url"):
                 _set_notify_url(changed, request.notify_url)
             if request.release_tasks and changed.HasField("recovery"):
@@ -89,6 +92,26 @@ def set_unlock_key(cluster: pb.Cluster, *, rotate: bool = False, rng: random.Ran
         cluster.unlock_key = b""
     elif rotate or not cluster.unlock_key:
         cluster.unlock_key = unlockkey.generate(rng)
+
+
+def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster, login: bytes) -> None:
+    """Checks the router's new settings, and stores the login for its image. Raises SwarmletError."""
+    old, new = current.spec.router, changed.spec.router
+    if new.access_log and not old.access_log:
+        require_feature("--router-access-log", ROUTE_TRAFFIC_LEVEL, view.feature_level)
+    if new.keep_paths and not old.keep_paths:
+        require_feature("--router-keep-paths", ROUTE_TRAFFIC_LEVEL, view.feature_level)
+        # Their routers would pass /api/../admin on to the tasks of /api.
+        for node in view.nodes:
+            if not why_no_routes(node) and node.description.feature_level < ROUTE_TRAFFIC_LEVEL:
+                raise FailedPrecondition(
+                    f"--router-keep-paths needs a newer Swarmlet on {view.hostname(node.id)}: upgrade it"
+                )
+    if login:
+        require_feature("a login for the router's image", ROUTE_TRAFFIC_LEVEL, view.feature_level)
+        changed.router_pull_auth = login
+    elif not have_same_registry(old.image or DEFAULT_IMAGE, new.image or DEFAULT_IMAGE):
+        changed.router_pull_auth = b""
 
 
 def _set_notify_url(cluster: pb.Cluster, url: str) -> None:

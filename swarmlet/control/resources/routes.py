@@ -24,6 +24,7 @@ class Routes(ControlBase):
         view = self.store.view
         response = _router_status(view)
         response.warnings.extend(_unchecked_nodes(view))
+        response.warnings.extend(_moving_routes(view))
         async for route, service in in_turns(all_routes(view)):
             response.routes.append(route_status(view, route, service))
         return response
@@ -133,6 +134,28 @@ def _unchecked_nodes(view: Tables) -> list[str]:
     ]
 
 
+def _moving_routes(view: Tables) -> list[str]:
+    """Warns of routes that two services have, as they do during a deployment or after an interrupted one."""
+    warnings = []
+    for name in sorted(view.services.index_keys("route")):
+        if len(holders := view.services.find("route", name)) > 1:
+            names = " and ".join(sorted(each.spec.name for each in holders))
+            warnings.append(
+                f"{name} is moving between {names}: if no deployment runs, deploy the stack again"
+            )
+    return warnings[:_WARNINGS_MAX]
+
+
+def _paused_router(view: Tables, router: pb.Service) -> str:
+    failed = (task for task in view.tasks.find("service", router.id) if task.status.err)
+    task = max(failed, key=lambda each: each.created_at.ToNanoseconds(), default=None)
+    return (
+        f"the routers keep their earlier image and settings: "
+        f"{router.update_status.message if task is None else task.status.err}. "
+        'A private image needs "swarmlet swarm update --router-image IMAGE --with-registry-auth"'
+    )
+
+
 def _router_status(view: Tables) -> pb.ListRoutesResponse:
     """Without routes."""
     status = pb.ListRoutesResponse()
@@ -154,6 +177,8 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
             f"{name} responds 503 for routes with options, and serves no wildcards: upgrade Swarmlet there"
             for name in older[:_WARNINGS_MAX]
         )
+    if router is not None and router.update_status.state == pb.UPDATE_STATE_PAUSED:
+        status.warnings.append(_paused_router(view, router))
     for node in nodes:
         tasks = view.tasks.find("slot", (router.id, 0, node.id)) if router is not None else []
         if any(map(taskstate.is_running, tasks)):

@@ -116,7 +116,9 @@ class Services(ControlBase):
             if is_job(requested.mode):
                 service.job_status.CopyFrom(_first_status(requested, self.now()))
             resolve_networks(transaction.view, service.spec)
-            check_ports(transaction.view, service.spec, service_id=service_id)
+            check_ports(
+                transaction.view, service.spec, service_id=service_id, moving_routes=request.moving_routes
+            )
             _check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
@@ -160,7 +162,7 @@ class Services(ControlBase):
             if is_job(changed.spec.mode) and changed.spec != current.spec:
                 _update_runs(changed, self.now())
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
-                check_ports(view, changed.spec, service_id=current.id)
+                check_ports(view, changed.spec, service_id=current.id, moving_routes=request.moving_routes)
             _check_references(view, changed.spec)
             check_level(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)

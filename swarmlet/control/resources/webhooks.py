@@ -6,7 +6,7 @@ They are part of their service, as digests: what a manager stores cannot be used
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -16,10 +16,12 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from swarmlet.api.ids import id_from
 from swarmlet.control.base import ControlBase
+from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.leader_only import not_leader
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.access import DIGEST_BYTES
 from swarmlet.registry.reference import followed_tag
+from swarmlet.store.authors import HOOK
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -98,6 +100,20 @@ class Webhooks(ControlBase):
         if sum(called == service_id for _, called in calls) >= CALLS_PER_MINUTE_MAX:
             raise ResourceExhausted(f"more than {CALLS_PER_MINUTE_MAX} calls in a minute: try again later")
         calls.append((now, service_id))
+
+
+async def call_as_hook(
+    control_for: Callable[[CallOptions], ControlInterface], digest: bytes, is_push: bool
+) -> None:
+    """Calls a hook in its own name; without `is_push`, only looks for it. Raises NotFound."""
+    # From this manager's own state, so that guesses cost the leader nothing.
+    request = pb.ListWebhooksRequest(digest=digest)
+    known = (await control_for(CallOptions(may_be_stale=True)).list_webhooks(request)).webhooks
+    if not known or not digest:
+        raise NotFound("no such hook")
+    if is_push:
+        options = CallOptions(author=pb.Author(kind=HOOK, name=known[0].id))
+        await control_for(options).call_webhook(pb.CallWebhookRequest(digest=digest))
 
 
 @contextmanager

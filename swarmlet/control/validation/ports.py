@@ -6,7 +6,7 @@ and the scheduler keeps them apart.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
@@ -19,9 +19,11 @@ from swarmlet.transport.bootstrap import ALTERNATE_PORT, tls_ports
 _Port = tuple[int, int]
 
 
-def check_ports(view: Tables, spec: pb.ServiceSpec, *, service_id: str) -> None:
+def check_ports(
+    view: Tables, spec: pb.ServiceSpec, *, service_id: str, moving_routes: Collection[str] = ()
+) -> None:
     """Raises a SwarmletError that names the service with a port or route which `service_id` wants."""
-    check_routes(view, spec)
+    check_routes(view, spec, moving_routes)
     routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
     on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
     if not routed and not on_host:

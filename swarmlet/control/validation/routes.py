@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from copy import deepcopy
 
 from swarmlet.api import networks, pb
 from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import DNS_CHALLENGE_LEVEL, ROUTES_LEVEL, require_feature
+from swarmlet.api.features import DNS_CHALLENGE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL, require_feature
 from swarmlet.api.jobs import is_job
 from swarmlet.api.routes.router import ENTRY_POINTS, ROUTER_NAME
 from swarmlet.api.routes.spec import canonical_route, in_order, route_name
@@ -45,7 +46,7 @@ def canonicalize_routes(spec: pb.ServiceSpec) -> None:
     given.extend(routes)
 
 
-def check_routes(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = ()) -> None:
     """Raises InvalidArgument or FailedPrecondition if the spec's routes or ports collide with others'."""
     current = view.services.by_name(spec.name)
     if spec.endpoint_spec.is_router or (current is None and spec.name == ROUTER_NAME):
@@ -61,7 +62,9 @@ def check_routes(view: Tables, spec: pb.ServiceSpec) -> None:
     require_feature("a route", ROUTES_LEVEL, view.feature_level)
     if any(route.host.startswith("*.") for route in spec.endpoint_spec.routes):
         require_feature("a route for a wildcard", DNS_CHALLENGE_LEVEL, view.feature_level)
-    if conflict := route_conflict(view, spec):
+    if moving:
+        require_feature("a route that moves", ROUTE_TRAFFIC_LEVEL, view.feature_level)
+    if conflict := route_conflict(view, spec, moving):
         raise InvalidArgument(conflict)
     check_options(view, spec)
     if sum(len(each.endpoint_spec.routes) for each in (spec, *(s.spec for s in routed))) > ROUTES_MAX:
@@ -108,6 +111,8 @@ def restarted_router(current: pb.ServiceSpec, requested: pb.ServiceSpec | None) 
         # Docker's clients send defaults back, and do not know the router's mark.
         meant, allowed = (with_defaults(pb.Service(spec=each)).spec for each in (requested, restarted))
         meant.endpoint_spec.is_router = True
+        # They are not told the login either.
+        meant.task_template.container_spec.pull_auth = allowed.task_template.container_spec.pull_auth
         if meant == allowed:
             return restarted
     raise FailedPrecondition(

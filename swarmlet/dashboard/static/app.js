@@ -18,6 +18,7 @@ const PAGES = {
   "": ["Overview", Overview, "o"],
   services: ["Services", ServiceList, "s", Service],
   stacks: ["Stacks", StackList, "t", Stack],
+  routes: ["Routes", lazy("./routes.js")("RouteList"), "r"],
   nodes: ["Nodes", NodeList, "n", Node],
   map: ["Map", Map_, "m"],
   logs: ["Logs", Logs, "l"],

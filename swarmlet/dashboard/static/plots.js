@@ -1,4 +1,4 @@
-// Processor and memory of a service or node over the last hour, with its deployments.
+// Processor, memory and requests of a service or node over the last hour, with its deployments.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { stream } from "./state.js";
@@ -9,6 +9,9 @@ const HEIGHT = 100;
 const NEAR = 0.09;
 const minute = (at) => clock(at).slice(0, 5);
 const percent = (value) => `${value >= 10 ? Math.round(value) : Number(value.toFixed(1))} %`;
+const rounded = (value) => (value >= 10 ? Math.round(value).toLocaleString() : Number(value.toFixed(value >= 1 ? 1 : 2)));
+const rate = (value) => `${rounded(value)}/s`;
+const duration = (ms) => (ms >= 1000 ? `${rounded(ms / 1000)} s` : `${rounded(ms)} ms`);
 
 /** The smallest round number with some room above `value`; for bytes round in their binary unit. */
 export function ceiling(value, isBytes) {
@@ -46,7 +49,8 @@ const apart = (deployments) => deployments.filter((each, at) => !(deployments[at
 
 const described = (each) => `${minute(each.at)} ${each.service} #${each.revision}${each.rollback ? " (rollback)" : ""}: ${image(each.image)}`;
 
-function Plot({ title, values, live, least, format, of, found, groups, label, pointed, point }) {
+/** `errors` is a second line, on the same scale. */
+function Plot({ title, values, errors, live, least, format, of, empty, found, groups, label, pointed, point }) {
   const last = values.length - 1;
   const known = values.filter((value) => value != null);
   const peak = Math.max(0, ...known);
@@ -54,6 +58,7 @@ function Plot({ title, values, live, least, format, of, found, groups, label, po
   const { line, area } = paths(values, top);
   const timeOf = (x) => found.until - (last - x) * found.step;
   const value = pointed == null ? (live ?? values[last]) : values[pointed];
+  const failing = errors?.[pointed ?? last];
   const follow = (event) => {
     const { left, width } = event.currentTarget.getBoundingClientRect();
     point(Math.max(0, Math.min(last, Math.round(((event.clientX - left) / width) * last))));
@@ -63,12 +68,14 @@ function Plot({ title, values, live, least, format, of, found, groups, label, po
   return html`<figure class="plot">
     <figcaption><span>${title}</span><strong>${value == null ? "–" : format(value)}</strong>
       <small>${pointed == null ? of : `at ${clock(timeOf(pointed))}`}</small>
+      ${failing > 0 && html`<small class="reason">${format(failing)} errors</small>`}
       <small class="peak">${known.length > 0 && `peak ${format(peak)}`}</small></figcaption>
     <div class="scale" aria-hidden="true">${[top, top / 2, 0].map((each) => html`<span>${known.length > 0 && (each ? format(each) : 0)}</span>`)}</div>
     <div class="area" role="img" aria-label=${summary} onPointerMove=${follow} onPointerDown=${follow} onPointerLeave=${() => point(null)}>
       <svg viewBox="0 0 ${last} ${HEIGHT}" preserveAspectRatio="none">
-        <path class="grid" d="M0,0H${last}M0,${HEIGHT / 2}H${last}" /><path class="fill" d=${area} /><path class="line" d=${line} /></svg>
-      ${!known.length && html`<p>${found.missing || found.error ? "No measurements" : "The first measurement comes within a minute"}</p>`}
+        <path class="grid" d="M0,0H${last}M0,${HEIGHT / 2}H${last}" /><path class="fill" d=${area} /><path class="line" d=${line} />
+        ${errors?.some(Boolean) && html`<path class="line errors" d=${paths(errors, top).line} />`}</svg>
+      ${!known.length && html`<p>${found.missing || found.error ? "No measurements" : empty ?? "The first measurement comes within a minute"}</p>`}
       ${apart(groups.flat()).map((each) => html`<i class="deployed ${each.rollback ? "back" : ""}" style=${at(each.place)}></i>`)}
       ${groups.map((group) => html`<b class=${group.at(-1).rollback ? "back" : ""} title=${group.map(described).join("\n")}
         style=${{ ...at(group[0].place), translate: `${-100 * group[0].place}%` }}>${label(group)}</b>`)}
@@ -92,6 +99,7 @@ export function Plots({ kind, row }) {
   const found = { ...NOTHING, ...answer };
   const last = found.cpu.length - 1;
   const placeOf = (at) => 1 - (found.until - at) / (last * found.step);
+  const unknown = found.cpu.map(() => null);
   const isNode = kind === "node";
   // Nodes also know that a service used nothing before it existed.
   const since = (values) => values.map((value, x) => (!isNode && x / last < placeOf(row.created) && !value ? null : value));
@@ -109,5 +117,9 @@ export function Plots({ kind, row }) {
       <${Plot} title="Processor" values=${since(found.cpu).map(share)} live=${share(live?.[0])} least=${1.5} format=${percent}
         of=${isNode ? `of ${count(row.cpus, "CPU")}` : limit(100 * row.cpuLimit, percent) || "of one CPU"} ...${shared} />
       <${Plot} title="Memory" values=${since(found.memory)} live=${live?.[1]} least=${2 ** 20} format=${bytes}
-        of=${isNode ? `of ${bytes(row.memory)}` : limit(row.memoryLimit, bytes)} ...${shared} /></div></section>`;
+        of=${isNode ? `of ${bytes(row.memory)}` : limit(row.memoryLimit, bytes)} ...${shared} /></div>
+    ${row.routes?.length > 0 && html`<div class="plots">
+      <${Plot} title="Requests" values=${since(found.requests ?? unknown)} errors=${found.errors && since(found.errors)} least=${0.5} format=${rate} ...${shared} />
+      <${Plot} title="Response time" values=${found.latency ?? unknown} least=${5} format=${duration} of="mean"
+        empty=${found.requests && "No requests"} ...${shared} /></div>`}</section>`;
 }

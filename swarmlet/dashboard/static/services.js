@@ -48,6 +48,11 @@ function Hold({ row }) {
 const ports = (row) =>
   row.ports.map((port) => `${port.published || ""}${port.published ? "→" : ""}${port.target}${port.protocol === "tcp" ? "" : `/${port.protocol}`}`).join(", ");
 
+function Routes({ row }) {
+  const [first, ...others] = row.routes.map((route) => route.name);
+  return first && html`<div title=${[first, ...others].join("\n")}>${first}${others.length > 0 && html` <span class="quiet">and ${others.length} more</span>`}</div>`;
+}
+
 export function ServiceTable({ rows, label = "Services", empty }) {
   const use = useUse();
   return html`<${Table} label=${label} rows=${rows} empty=${empty}
@@ -55,7 +60,7 @@ export function ServiceTable({ rows, label = "Services", empty }) {
       ["Service", (row) => html`<a href=${href("services", row)}>${row.name}</a><small><${Image} name=${row.image} /></small>`],
       ["Tasks", (row) => html`<${ServiceState} row=${row} />`],
       ["Last update", (row) => html`<${UpdateState} row=${row} />`, "wide"],
-      ["Ports", ports, "wide"],
+      [rows.some((row) => row.routes.length) ? "Routes, ports" : "Ports", (row) => html`<${Routes} row=${row} />${ports(row)}`, "wide"],
       ["CPU", (row) => use?.services[row.id] && `${Math.round(use.services[row.id][0])} %`, "n wide"],
       ["Memory", (row) => use?.services[row.id] && bytes(use.services[row.id][1]), "n wide"],
     ]}
@@ -66,7 +71,7 @@ export function ServiceList() {
   const [filter, setFilter] = useQuery("filter");
   const [kind, setKind] = useQuery("show");
   const rows = [...all("service").values()]
-    .filter((row) => matches(filter, row.name, row.image, row.stack))
+    .filter((row) => matches(filter, row.name, row.image, row.stack, ...row.routes.map((route) => route.name)))
     .filter((row) => kind !== "problems" || problemOf(row.id))
     .sort(byName);
   return html`<${Page} title="Services" />

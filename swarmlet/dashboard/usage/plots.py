@@ -59,6 +59,7 @@ class Plots:
             "step": USAGE_STEP_SECONDS,
             "cpu": [None if math.isnan(value) else round(value, 2) for value in response.series.cpu_percent],
             "memory": [None if math.isnan(value) else round(value) for value in response.series.memory_bytes],
+            **_traffic(response.series),
             "missing": response.missing_nodes,
             "deployments": deployments,
         }
@@ -87,3 +88,15 @@ class Plots:
                     if seconds(revision.created_at) >= since
                 )
         return sorted(found, key=lambda each: each["at"])
+
+
+def _traffic(series: pb.UsageSeries) -> Row:
+    """Returns requests and errors per second, and the mean response time in milliseconds, if any is known."""
+    if all(map(math.isnan, series.requests)):
+        return {}
+    times = zip(series.response_seconds, series.timed_requests, strict=True)
+    return {
+        "requests": [None if math.isnan(value) else round(value, 3) for value in series.requests],
+        "errors": [None if math.isnan(value) else round(value, 3) for value in series.errors],
+        "latency": [round(1000 * total / count, 2) if count > 0 else None for total, count in times],
+    }

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from pyroute2 import IPRoute
 
+from swarmlet.api.networks import GATEWAY_BRIDGE
 from swarmlet.network.ingress.host_firewall import DockersAddress
 from swarmlet.network.netfilter.iptables import Iptables, Rules, has_iptables
 from swarmlet.network.netfilter.rulestate import RuleState, rule_state
@@ -38,6 +39,9 @@ _WHAT = "a change of the ingress"
 _CHAIN = "SWARMLET-INGRESS"
 _USERS_CHAIN = "DOCKER-USER"
 """Made by the engine. Users put their own rules for forwarded packets there."""
+_ISOLATING_CHAINS = ("DOCKER-ISOLATION-STAGE-1", "DOCKER-FORWARD")
+"""The engine puts them in front at its start and for a new bridge. They would preempt `_host_mode_rules`."""
+_ENGINE_BRIDGES = ("docker0", "br-+")
 _NAMESPACES = Path("/run/netns")
 _SYSCTL = Path("/proc/sys/net/ipv4")
 _OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
@@ -74,7 +78,7 @@ class HostSide:
         """`guard`: as for `backend.PortBackend`."""
         self._names = names
         self._guard = guard
-        self._iptables = Iptables(_CHAIN, "FORWARD")
+        self._iptables = Iptables(_CHAIN, "FORWARD", ahead_of=_ISOLATING_CHAINS)
         self._dockers_address = DockersAddress(names.link, INNER_END.ip)
         self._without_users: RuleState | None = None
         """The state of all rules when DOCKER-USER was last found missing."""
@@ -154,7 +158,7 @@ class HostSide:
             return 0
         broken = self._iptables.differing()
         link = self._names.link
-        accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT"]
+        accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules()]
         try:
             # Packets that users refuse in DOCKER-USER must not reach published ports either.
             self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept])})
@@ -223,6 +227,19 @@ class NamespaceSide:
         """The MTU of the ingress network; Ethernet's if there is none yet."""
         link = _link(INGRESS_INSIDE)
         return ETHERNET_MTU if link is None else link.mtu
+
+
+def _host_mode_rules() -> list[str]:
+    """Returns rules that let containers reach the host-mode ports of their own node, such as the router's.
+
+    Without its userland proxy, the engine translates such a connection to a container's address, and then
+    drops it as traffic within the gateway bridge, or between two bridges.
+    """
+    accept = "-m conntrack --ctstate DNAT ! --ctorigdst 127.0.0.0/8 -j ACCEPT"
+    pairs = [(GATEWAY_BRIDGE, GATEWAY_BRIDGE)]
+    for other in _ENGINE_BRIDGES:
+        pairs += [(other, GATEWAY_BRIDGE), (GATEWAY_BRIDGE, other)]
+    return [f"-i {source} -o {destination} {accept}" for source, destination in pairs]
 
 
 @contextmanager

@@ -45,8 +45,13 @@ class Iptables:
 
     _variant: ClassVar[str | None] = None
 
-    def __init__(self, chain: str, hook: str = "OUTPUT") -> None:
-        """`hook`: the built-in chain that jumps to ours, before everything else in it."""
+    def __init__(self, chain: str, hook: str = "OUTPUT", ahead_of: Sequence[str] = ()) -> None:
+        """`hook`: the built-in chain that jumps to ours, before everything else in it.
+
+        `ahead_of`: other programs' chains. If a jump to one gets in front of ours, `settle` moves ours up.
+        """
+        self._later_jumps = {f"-A {hook} -j {other}" for other in ahead_of}
+        self._is_behind = False
         self._chain = chain
         self._hook = hook
         own = rf"{chain}(?:-(?:{_HOOKS}))?"
@@ -77,7 +82,7 @@ class Iptables:
         """Writes these rules if they differ from the last ones or, with `verify`, if another program has
         changed them. Returns how many it has changed. Raises as `write`."""
         broken = self.differing() if verify else 0
-        if broken or tables != self._tables:
+        if broken or self._is_behind or tables != self._tables:
             self.write(tables)
         return broken
 
@@ -152,12 +157,15 @@ class Iptables:
 
     def _saved(self, variant: str) -> frozenset[str]:
         found = set()
-        table = ""
+        table, has_later_jump, self._is_behind = "", False, False
         for line in _run([f"{variant}-save"], "").splitlines():
             if line.startswith("*"):
-                table = line[1:]
+                table, has_later_jump = line[1:], False
+            elif line in self._later_jumps:
+                has_later_jump = True
             elif self._ours.match(line):
                 found.add(f"{table} {line}")
+                self._is_behind |= has_later_jump and line.startswith(f"-A {self._hook} ")
         return frozenset(found)
 
     def _restore(self, variant: str, text: str) -> None:

@@ -26,6 +26,7 @@ class Scope(Enum):
     ENGINE = "nodes with a Docker Engine"
     KERNEL = "nodes whose kernel publishes ports"
     IPVS = "nodes that balance services with IPVS"
+    ROUTER = "nodes with a router"
     MANAGER = "managers"
     LEADER = "the leader"
 
@@ -100,6 +101,29 @@ TASK_SENT = _counter(
     Scope.NODE,
     "Bytes sent by the task's container; 0 for processes.",
     *_OF_TASK,
+)
+
+ROUTE_REQUESTS = _counter(
+    "route_requests",
+    Scope.ROUTER,
+    "Requests to a route through this node's router, by status code.",
+    "service",
+    "route",
+    "code",
+)
+ROUTE_ERRORS = _counter(
+    "route_errors",
+    Scope.ROUTER,
+    "Those with a status from 500 on, from tasks or the router.",
+    "service",
+    "route",
+)
+ROUTE_RESPONSE = _histogram(
+    "route_response_seconds",
+    Scope.ROUTER,
+    "Time until the response was sent, without WebSockets and event streams.",
+    "service",
+    "route",
 )
 
 _OF_PORT = ("service", "port")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet import __version__
+from swarmlet.agent.router.traffic import RouteKey, RouteTraffic
 from swarmlet.agent.stats import name_of
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
@@ -65,6 +66,7 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
         collect_node(samples, swarm)
         await tell_engine_disk(samples, swarm)
         await collect_traffic(samples, swarm.network)
+        collect_routes(samples, await swarm.agent.route_traffic())
         await collect_tasks(samples, swarm.task_usages)
         if swarm.manager is not None:
             from swarmlet.node.metrics.managers import collect_manager
@@ -121,6 +123,14 @@ async def collect_traffic(samples: Samples, network: NodeNetwork) -> None:
         metrics = c.AT_ADDRESS if isinstance(labels, AtAddress) else c.AT_PORT
         for metric, value in zip(metrics, traffic, strict=True):
             samples.tell(metric, value, *labels)
+
+
+def collect_routes(samples: Samples, routes: Mapping[RouteKey, RouteTraffic]) -> None:
+    for (_, service, route), traffic in routes.items():
+        for code, count in traffic.requests.items():
+            samples.tell(c.ROUTE_REQUESTS, count, service, route, str(code))
+        samples.tell(c.ROUTE_ERRORS, traffic.errors, service, route)
+        samples.tell(c.ROUTE_RESPONSE, traffic.response_seconds, service, route)
 
 
 def collect_disk(samples: Samples, state_dir: Path) -> None:

@@ -362,7 +362,11 @@ class DockerController(Controller):
 
     def network_namespace(self) -> Path | None:
         container = self._runtime.container(self._task.id)
-        return Path(f"/proc/{container.pid}/ns/net") if container else None
+        if container is None:
+            return None
+        # The file in /proc needs CAP_SYS_PTRACE if the task runs as another user, and the unit has none.
+        sandbox = container.inspected.get("NetworkSettings", {}).get("SandboxKey") if container.pid else ""
+        return Path(sandbox or f"/proc/{container.pid}/ns/net")
 
     def port_status(self) -> pb.PortStatus | None:
         container = self._runtime.container(self._task.id)

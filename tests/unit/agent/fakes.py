@@ -78,6 +78,9 @@ class FakeManager:
     def session(self) -> AbstractAsyncContextManager[_Session]:
         return self._open()
 
+    async def call_hook(self, call: pb.HookCall) -> None:
+        raise NotImplementedError
+
     async def report_networks(self, report: pb.NetworkReport) -> None:
         async with self._heard:
             self.network_reports.append(report)

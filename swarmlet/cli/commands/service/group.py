@@ -30,6 +30,7 @@ _HEADERS = {
     "Replicas": "REPLICAS",
     "Image": "IMAGE",
     "Ports": "PORTS",
+    "Routes": "ROUTES",
 }
 _ELSEWHERE = {
     "attach": Lazy("swarmlet.cli.commands.service.exec", "attach", "Attach to a running task"),
@@ -106,10 +107,13 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
             "Replicas": _replicas(found) + _gate(found),
             "Image": familiar_image(found.spec.task_template.container_spec.image),
             "Ports": ingress_ports(found.endpoint.ports),
+            "Routes": ", ".join(route.host + route.path for route in found.spec.endpoint_spec.routes),
         }
         for found in sorted(services, key=lambda s: natural_key(s.spec.name))
     ]
-    write_rows(rows, _HEADERS, template=template, quiet=quiet)
+    # Without routes, the table is Docker's.
+    shown = [key for key in _HEADERS if key != "Routes" or any(row[key] for row in rows)]
+    write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
 
 
 def _replicas(found: pb.Service) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import click
 
 from swarmlet.cli import pb
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag
@@ -15,8 +17,15 @@ from swarmlet.cli.requests import print_each
 _HEADERS = {"ID": "ID", "Service": "SERVICE", "CreatedAt": "CREATED"}
 _LOCAL_ONLY = (
     "WARNING: the dashboard, which serves hooks, listens on that manager's loopback address. For senders "
-    "elsewhere, start its daemon with --dashboard-addr 0.0.0.0:8377, and use its name and https in the URL."
+    "elsewhere, add a route with a public name and create another hook. Or start that daemon with "
+    "--dashboard-addr 0.0.0.0:8377, use its name and https in the URL, and call it with "
+    '"curl --cacert", which needs the output of "swarmlet swarm ca".'
 )
+_PRIVATE_ROOT = """\
+WARNING: {reason}, which a hosted registry does not trust. Other senders need that root:
+  swarmlet swarm ca >swarm-root.pem
+  curl --cacert swarm-root.pem -X POST URL
+Hooks get a public certificate under the name of any route that has one."""
 
 
 @click.group("hook", cls=Group)
@@ -25,22 +34,75 @@ def hook() -> None:
 
 
 @hook.command("create", usage="SERVICE", completes=names("services"))
+@click.option(
+    "--route", help="Host name of the route to use in the URL (default: one with a public certificate)"
+)
 @click.pass_obj
-def create(options: GlobalOptions, args: tuple[str, ...]) -> None:
+def create(options: GlobalOptions, args: tuple[str, ...], route: str | None) -> None:
     """Create a hook and print its URL: it is not stored, and cannot be shown again"""
     import hashlib
     import secrets
-    from urllib.parse import urlsplit
 
     client = options.connect()
     service = client.get(pb.Service, args[0])
-    dashboard = urlsplit(client.read(client.local.OpenDashboard, pb.OpenDashboardRequest()).url)
+    prefix, warning = _routed_url(client, service.id, route) or _dashboard_url(client)
     secret = secrets.token_urlsafe(32)
     request = pb.CreateWebhookRequest(service_id=service.id, digest=hashlib.sha256(secret.encode()).digest())
     client.write(client.control.CreateWebhook, request)
-    click.echo(f"{dashboard.scheme}://{dashboard.netloc}/hooks/{secret}")
-    if dashboard.hostname in ("127.0.0.1", "::1"):
-        click.echo(_LOCAL_ONLY, err=True)
+    click.echo(prefix + secret)
+    if warning:
+        click.echo(warning, err=True)
+
+
+def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str, str] | None:
+    """Returns the beginning of a hook's URL under a routed name, and a warning; None if no name suits."""
+    from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
+    from swarmlet.api.routes.router import why_no_routes
+    from swarmlet.api.routes.spec import canonical_host
+    from swarmlet.api.routes.traffic import HOOK_PATH
+
+    # The router of an older node would pass the secret on to the route's tasks.
+    nodes = [node for node in client.find(pb.Node) if not why_no_routes(node)]
+    if any(node.description.feature_level < ROUTE_TRAFFIC_LEVEL for node in nodes):
+        if host:
+            raise CliError('--route needs this version of Swarmlet on all nodes: see "swarmlet node ls"')
+        return None
+    routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if nodes else ()
+    named = [each for each in routes if "*" not in each.route.host]
+    if host:
+        suitable = [each for each in named if each.route.host == canonical_host(host)]
+        if not suitable:
+            raise CliError(f'no route has the name {host}: see "swarmlet route ls"')
+    else:
+        suitable = [each for each in named if not _certificate_warning(each)]
+    chosen = min(suitable, key=lambda each: each.service_id != service_id, default=None)
+    return (
+        None if chosen is None else (f"https://{chosen.route.host}{HOOK_PATH}", _certificate_warning(chosen))
+    )
+
+
+def _certificate_warning(route: pb.RouteStatus) -> str:
+    """Returns why senders may not trust the route's certificate; empty if they should."""
+    from datetime import UTC, datetime
+
+    from swarmlet.ca.certificate_state import state_of
+
+    if route.certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
+        return _PRIVATE_ROOT.format(reason=f"the swarm's root signs {route.route.host}")
+    if state_of(route.certificate, datetime.now(UTC)).word in ("valid", "expiring"):
+        return ""
+    return f'WARNING: {route.route.host} has no valid certificate: see "swarmlet certificate ls"'
+
+
+def _dashboard_url(client: Client) -> tuple[str, str]:
+    """Returns the beginning of a hook's URL at the dashboard, and a warning."""
+    from urllib.parse import urlsplit
+
+    dashboard = urlsplit(client.read(client.local.OpenDashboard, pb.OpenDashboardRequest()).url)
+    reason = "without --dashboard-cert, the swarm's root signs this address"
+    is_local = dashboard.hostname in ("127.0.0.1", "::1")
+    warning = _LOCAL_ONLY if is_local else _PRIVATE_ROOT.format(reason=reason)
+    return f"{dashboard.scheme}://{dashboard.netloc}/hooks/", warning
 
 
 @hook.command("ls", usage="[OPTIONS] [SERVICE]", completes=names("services"))

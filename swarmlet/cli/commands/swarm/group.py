@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli import pb
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
@@ -330,6 +331,13 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
     help="Trust the X-Forwarded headers of a proxy at this address or range",
 )
 @click.option("--router-trusted-proxy-rm", multiple=True, help="Stop trusting a proxy")
+@BoolFlag.option(
+    "--router-access-log", default=None, help='Log each request in "service logs swarmlet-router"'
+)
+@BoolFlag.option(
+    "--router-keep-paths", default=None, help='Pass "//" in paths and ";" in queries on to tasks'
+)
+@BoolFlag.option("--with-registry-auth", default=None, help="Send your login for --router-image to the swarm")
 @click.pass_context
 def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
     """Update the swarm
@@ -372,7 +380,11 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
 
     client = ctx.obj.connect()
     url = _notify_url(given["notify"])
-    cluster = client.update(pb.Cluster, None, edit, notify_url=url).cluster
+    login = _router_login(given)
+    cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
+    is_new = login or given["router_access_log"] or given["router_keep_paths"]
+    if is_new and cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
+        raise CliError(f"the router's settings have no effect yet: {TOO_OLD}")
     if url and not cluster.HasField("notifications"):
         raise CliError(f"--notify was not set: {TOO_OLD}")
     if cluster.spec.backup.repository and not cluster.HasField("backups"):
@@ -389,6 +401,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
 
 def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
     set_given(spec.router, given, {"router_image": "image"})
+    set_given(spec.router, given, {"router_access_log": "access_log", "router_keep_paths": "keep_paths"})
     if given["router_constraint_add"] or given["router_constraint_rm"]:
         kept = {"".join(each.split()): each for each in spec.router.constraints}
         for each in given["router_constraint_rm"]:
@@ -406,6 +419,18 @@ def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
         update_proxies(cluster.spec.router, added, removed)
         if given["router_proxy_protocol"]:
             cluster.spec.router.proxy_protocol = given["router_proxy_protocol"] == "on"
+
+
+def _router_login(given: dict[str, Any]) -> bytes:
+    if not given["with_registry_auth"]:
+        return b""
+    from swarmlet.cli.registry_auth import registry_auth
+
+    if not (image := given["router_image"]):
+        raise CliError("--with-registry-auth needs --router-image")
+    if not (login := registry_auth(image)):
+        raise CliError(f'you have no login for the registry of {image}: run "docker login"')
+    return login
 
 
 def _notify_url(text: str | None) -> str | None:

@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
@@ -46,7 +47,9 @@ async def serving(
         make_store(), dispatcher.sessions, now=lambda: NOW, rng=random.Random(5)
     )
     calls = calls or AgentRpc(dispatcher.sessions, rng=random.Random(5))
-    service = adapter.DispatcherService(dispatcher, broker, reports, calls, leader_address=leader_address)
+    service = adapter.DispatcherService(
+        dispatcher, broker, reports, calls, leader_address=leader_address, call_hook=AsyncMock()
+    )
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(service, server)
     port = server.add_insecure_port(f"127.0.0.1:{port}")
     await server.start()

@@ -171,6 +171,9 @@ class _DeafDispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     ) -> pb.LogPublished:
         raise NotImplementedError
 
+    async def CallHook(self, request: pb.HookCall, context: object) -> pb.HookCalled:
+        raise NotImplementedError
+
     async def ReportNetworks(self, request: pb.NetworkReport, context: object) -> pb.NetworkReported:
         raise NotImplementedError
 

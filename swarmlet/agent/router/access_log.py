@@ -1,0 +1,16 @@
+"""Hides credentials in the queries of the router's access log, which Traefik writes as they were sent."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_PARAMETER: Final = re.compile(rb'(?<=[?&])([^\s"?&=]{1,64})=[^\s&]+')
+_SENSITIVE: Final = re.compile(rb"(?i)pass|pwd|secret|token|key|sig|auth|credential|session|jwt|^code$")
+
+
+def redacted(line: bytes) -> bytes:
+    """Returns the line without the values of query parameters with names like `password` or `api_key`."""
+    return _PARAMETER.sub(
+        lambda found: found[1] + b"=REDACTED" if _SENSITIVE.search(found[1]) else found[0], line
+    )
