@@ -15,6 +15,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.closed_ports import describe_closed
+from swarmlet.api.routes.options import option_texts
 from swarmlet.api.routes.spec import password_secrets, route_name
 from swarmlet.api.taskstate import in_state_since
 from swarmlet.api.volumes import describe_mark, volume_names
@@ -98,7 +99,8 @@ def service_row(service: pb.Service) -> Row:
             for port in (service.endpoint.ports or spec.endpoint_spec.ports)
         ],
         "routes": [
-            {"name": route_name(each), "port": each.target_port} for each in spec.endpoint_spec.routes
+            {"name": route_name(each), "port": each.target_port, "options": option_texts(each)}
+            for each in spec.endpoint_spec.routes
         ],
         "isRouter": spec.endpoint_spec.is_router,
         "networks": [each.target for each in (template.networks or spec.networks)],

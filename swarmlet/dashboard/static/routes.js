@@ -49,6 +49,7 @@ function RouteTable({ rows, showsService, empty }) {
     showsService && ["Service", (row) => html`<a href=${href("services", row.service)}>${row.service.name}</a>`],
     showsService && ["Tasks", (row) => html`<${ServiceState} row=${row.service} />`, "wide"],
     ["Port", (row) => row.port || "", "wide"],
+    rows.some((row) => row.options.length) && ["Options", (row) => row.options.map((text) => html`<div><small>${text}</small></div>`), "wide"],
     ["Certificate", (row) => state(row) && html`<${State} is=${MARKS[state(row).word]}>${state(row).word} ${state(row).detail}<//>`],
   ];
   return html`<${Table} label="Routes" rows=${rows} columns=${columns.filter(Boolean)} below=${below} empty=${empty} />
