@@ -21,6 +21,7 @@ from benchmarks.harness import Board, Report, create, persistently, run, service
 from benchmarks.mesh_updates import PHASE_TIMEOUT_SECONDS, until_served
 from benchmarks.overlay_lab import create_network, overlay_lab
 from benchmarks.route_updates import NAME, use_lab_router
+from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.api import pb
 from swarmlet.lab import router_image
 from tests.network import traefik
@@ -80,11 +81,15 @@ def _config(tasks: Sequence[pb.Task], network_id: str) -> dict[str, object]:
     attachments = (each for task in tasks for each in task.networks_attachments)
     addresses = [each.addresses[0].partition("/")[0] for each in attachments if each.network.id == network_id]
     servers = [{"url": f"http://{address}:{_TARGET}"} for address in addresses]
+    # The same key as the router's: with Traefik's own, RSA handshakes would take much of each run.
+    pair = default_certificate()
+    files = {"certFile": pair.chain_pem, "keyFile": pair.key_pem.decode()}
     return {
+        "tls": {"stores": {"default": {"defaultCertificate": files}}},
         "http": {
             "routers": {"web": {"rule": f"Host(`{NAME}`)", "service": "web", "tls": {}}},
             "services": {"web": {"loadBalancer": {"servers": servers}}},
-        }
+        },
     }
 
 
@@ -96,7 +101,7 @@ async def _rate(address: str, port: int, seconds: int) -> float:
     )
     output = (await process.communicate())[0].decode()
     rate = re.search(r"Requests/sec:\s*(\S+)", output)
-    if rate is None or "Non-2xx" in output or "Socket errors" in output:
+    if rate is None or not float(rate[1]) or "Non-2xx" in output or "Socket errors" in output:
         raise RuntimeError(f"requests to port {port} have failed:\n{output}")
     return float(rate[1])
 

@@ -63,6 +63,10 @@ def test_requests_errors_and_response_times_are_metrics_of_each_route(site):
     assert (buckets["2.5", "shop", SHOP], buckets["+Inf", "shop", SHOP]) == (2, 3)
 
 
+def test_the_list_of_services_has_their_routes(site):
+    assert re.search(rf"PORTS +ROUTES\n(.*\n)*\S+ +shop .* {SHOP}\n", site.swarmlet("service", "ls") + "\n")
+
+
 def test_the_router_keeps_its_connections_to_a_task(site):
     def opened():
         snmp = site.swarmlet("service", "exec", "shop.1", "busybox", "cat", "/proc/net/snmp")

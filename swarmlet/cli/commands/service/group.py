@@ -111,9 +111,10 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
         }
         for found in sorted(services, key=lambda s: natural_key(s.spec.name))
     ]
-    # Without routes, the table is Docker's.
-    shown = [key for key in _HEADERS if key != "Routes" or any(row[key] for row in rows)]
-    write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
+    # Without routes, the columns and keys are Docker's.
+    has_routes = any(row["Routes"] for row in rows) or ".Routes" in (template or "")
+    headers = {key: title for key, title in _HEADERS.items() if has_routes or key != "Routes"}
+    write_rows([{key: row[key] for key in headers} for row in rows], headers, template=template, quiet=quiet)
 
 
 def _replicas(found: pb.Service) -> str:
