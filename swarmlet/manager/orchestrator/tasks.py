@@ -121,10 +121,15 @@ def ended_at(task: pb.Task) -> datetime:
 
 
 def reached_running_at(task: pb.Task) -> datetime | None:
-    """When the task first ran, or ended without having run; None while neither is so."""
+    """When the task first ran, or ended by itself without having run; None while neither is so.
+
+    A task that was stopped before it ran, as by a drain, has shown nothing about its revision.
+    """
     if task.status.state < pb.TASK_STATE_RUNNING:
         return None
-    return time_of(task.running_since) if task.HasField("running_since") else ended_at(task)
+    if task.HasField("running_since"):
+        return time_of(task.running_since)
+    return ended_at(task) if task.status.state == pb.TASK_STATE_RUNNING or ended_by_itself(task) else None
 
 
 # ---- making and changing

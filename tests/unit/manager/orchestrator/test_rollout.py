@@ -645,3 +645,24 @@ def test_the_swarms_default_log_driver_makes_no_task_outdated() -> None:
 
         assert {task.spec.log_driver.name for task in cluster.running()} == {"journald"}
         assert updated < {task.id for task in cluster.running()}
+
+
+@pytest.mark.parametrize("canaries", [0, 1])
+@pytest.mark.parametrize(
+    "loss", [{"availability": pb.NODE_AVAILABILITY_DRAIN}, {"state": pb.NODE_STATE_DOWN}], ids=str
+)
+def test_a_new_task_that_loses_its_node_before_it_runs_does_not_advance_the_update(
+    monkeypatch, loss, canaries
+):
+    monkeypatch.setitem(BEHAVIOURS, "closed", Behaviour(start_seconds=120, never_runs=True))
+    with settled(a_web(3, parallelism=1)) as cluster:
+        cluster.update_service(image="closed:2", canary=pb.Canary(tasks=canaries))
+        cluster.run(10)
+        (starting,) = (task for task in cluster.wanted() if task.status.state == pb.TASK_STATE_STARTING)
+        others = {task.slot for task in cluster.running() if task.node_id != starting.node_id}
+
+        cluster.set_node(cluster.view.nodes.get(starting.node_id), **loss)
+        cluster.run(100)
+
+        assert update_state(cluster) == pb.UPDATE_STATE_UPDATING
+        assert others <= {task.slot for task in cluster.running()}
