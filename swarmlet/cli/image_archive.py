@@ -21,7 +21,8 @@ from typing import IO, Any, Final
 from swarmlet.api import pb
 from swarmlet.cli.errors import CliError
 
-CHUNK_BYTES: Final = 256 << 10
+CHUNK_BYTES: Final = 448 << 10
+"""Below the size from which a daemon's allocator maps new pages for each message."""
 _OCI: Final = "application/vnd.oci.image"
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"

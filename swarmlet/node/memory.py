@@ -27,7 +27,8 @@ def tune_allocator() -> None:
     _libc.mallopt(_M_ARENA_MAX, 1)
     # By default these grow with the largest block that was ever freed, such as a batch of nftables.
     _libc.mallopt(_M_MMAP_THRESHOLD, 512 << 10)
-    _libc.mallopt(_M_TRIM_THRESHOLD, 1 << 20)
+    # With less, a transfer spends a third of its time on returning its buffers to the kernel.
+    _libc.mallopt(_M_TRIM_THRESHOLD, 4 << 20)
 
 
 async def keep_trimmed(is_allowed: Callable[[], bool]) -> None:

@@ -274,7 +274,7 @@ def test_no_engine_keeps_an_image_whose_archive(site, fault, monkeypatch):
 
     def write_faulty(name, variant, _):
         parts = list(write_archive(name, variant, 1 if fault == "lacks a layer" else 0))
-        yield from parts if fault == "lacks a layer" else parts[:30]
+        yield from parts if fault == "lacks a layer" else parts[:15]
         if fault == "loses its connection":
             raise OSError(errno.EIO, "cancels the call")
 
