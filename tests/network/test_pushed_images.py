@@ -10,6 +10,7 @@ import getpass
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -24,7 +25,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.image_archive import write_archive
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.screen import Display
-from swarmlet.lab import cluster, hosts, rootfs
+from swarmlet.lab import cluster, hosts, processes, rootfs
 from swarmlet.lab.loadgen import LoadGenerator
 from swarmlet.util.quantities import parse_bytes
 from tests import docker_client
@@ -68,8 +69,8 @@ CMD ["httpd", "-f", "-p", "80", "-h", "/www"]
 """,
     "index.cgi": """#!/bin/sh
 version=1
-printf 'Content-Type: text/plain\\r\\n\\r\\n'
-echo "$version $(cat /etc/shop.conf)"
+body="$version $(cat /etc/shop.conf)"
+printf 'Content-Type: text/plain\\r\\nContent-Length: %s\\r\\n\\r\\n%s' "${#body}" "$body"
 """,
     "shop.conf": "configured\n",
     ".dockerignore": "database\n",
@@ -158,7 +159,17 @@ class Site:
             process.wait()
 
     def remove_everywhere(self, name):
-        self.until(lambda: self.remove(self.holders(name), name) or not self.holders(name), f"{name} is gone")
+        """The daemons are stopped meanwhile: they would copy it back."""
+        holders = self.holders(name)
+        daemons = [pid for node in holders for pid in self.lab.daemon_pids(node)]
+        processes.send(daemons, signal.SIGSTOP)
+        try:
+            for node in holders:
+                engine = f"unix://{self.commands.directory / node / 'docker.sock'}"
+                self.run("docker", "-H", engine, "rmi", name)
+        finally:
+            processes.send(daemons, signal.SIGCONT)
+        self.until(lambda: not self.holders(name), f"{name} is gone")
 
     def routes(self, nodes):
         return [f"https://shop.test@{self.lab.layout.node(node).address}/" for node in nodes]
@@ -431,7 +442,8 @@ def test_a_fourth_node_gets_an_image_for_its_task_and_the_copies_of_a_lost_node(
 
 
 def test_a_task_whose_image_is_lost_says_what_to_do(site):
-    name, _ = site.push("large")
+    site.build("lost", "FROM base\nLABEL is=lost")
+    name, _ = site.push("lost")
     site.remove_everywhere(name)
 
     site.commands.create("lost", "--detach", name, "sleep", "3600")
@@ -440,7 +452,7 @@ def test_a_task_whose_image_is_lost_says_what_to_do(site):
         lambda: "push it again" in site.run("swarmlet", "service", "ps", "--no-trunc", "lost"), "the error"
     )
     assert f"image {name} of lost is on no node that is up" in site.run("swarmlet", "image", "ls")
-    site.push("large")
+    site.push("lost")
     site.until(lambda: site.commands.tasks("lost"), "its task")
 
 
