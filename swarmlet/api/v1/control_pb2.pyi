@@ -2018,7 +2018,7 @@ class RestoreVolumeResponse(_message.Message):
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]:
-        """The copies with the former data."""
+        """The copies that are kept as superseded; `is_current` on those that were in use until now."""
 
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -135,9 +135,15 @@ class _ErrorOutput:
                 if self._retrying_since is None:
                     self._retrying_since = now
                 elif now - self._retrying_since > RETRYING_SECONDS_MAX:
-                    raise ResticError(f"the repository {self._config.repository} keeps failing: {retry[1]}")
+                    reason = retry[1] + self._advice(retry[1])
+                    raise ResticError(f"the repository {self._config.repository} keeps failing: {reason}")
             elif line not in self._lines:
                 self._lines.append(line)
+
+    def _advice(self, reason: str) -> str:
+        if "certificate signed by unknown authority" not in reason:
+            return ""
+        return f". Add the certificate of the server's CA to the secret {self._config.secret}"
 
     def error(self, exit_code: int) -> ResticError:
         repository, said = self._config.repository, "; ".join(self._lines) or _text_of(self._rest)

@@ -196,9 +196,10 @@ class Restores:
                 raise FailedPrecondition(
                     f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
                 )
-            kept += await self._kept(plan.node.id, move.kept_as)
-            if old is not None and old.spec.node_id != plan.node.id and view.nodes.get(old.spec.node_id):
-                kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname))
+            was_here = old is None or old.spec.node_id == plan.node.id
+            if old is not None and not was_here and view.nodes.get(old.spec.node_id):
+                kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname, is_current=True))
+            kept += await self._kept(plan.node.id, move.kept_as, was_current=was_here)
         return kept
 
     async def _install(self, plan: _Plan) -> list[pb.Volume]:
@@ -212,12 +213,13 @@ class Restores:
             )
             call = pb.VolumeCall(name=name, install=install)
             await to_the_end(complete_call(view, self.agents, plan.node.id, call))
-            kept += await self._kept(plan.node.id, install.kept_as)
+            kept += await self._kept(plan.node.id, install.kept_as, was_current=True)
         return kept
 
-    async def _kept(self, node_id: str, name: str) -> list[pb.Volume]:
+    async def _kept(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
         exists = (await self._inspect(node_id, name)).exists
-        return [pb.Volume(name=name, hostname=self.store.view.hostname(node_id))] if exists else []
+        hostname = self.store.view.hostname(node_id)
+        return [pb.Volume(name=name, hostname=hostname, is_current=was_current)] if exists else []
 
     async def _clean_up(self, plan: _Plan) -> None:
         """Removes what is left of the new volumes, unless a move still needs them."""

@@ -95,8 +95,11 @@ def _print_result(result: pb.RestoreVolumeResponse) -> None:
     for name in result.volumes:
         click.echo(f"Volume {name} is restored on {result.hostname}.")
     for copy in result.kept:
-        click.echo(f"Former data is kept in {copy.name} on {copy.hostname}.")
-        click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result)}")
+        if copy.is_current:
+            click.echo(f"The former data is kept in {copy.name} on {copy.hostname}.")
+            click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result)}")
+        else:
+            click.echo(f"An older copy that {copy.hostname} had is kept in {copy.name}.")
         click.echo(f"  To remove it:    swarmlet volume rm --node {copy.hostname} {copy.name}")
 
 
