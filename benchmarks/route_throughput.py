@@ -1,8 +1,8 @@
 """Requests a second through a route, against the same Traefik configured by hand for the same tasks.
 
-Two hosts with a task each. Both routers run on the first, publish in host mode, and reach the tasks over an
-overlay; the one configured by hand has Traefik's defaults, so no retries and no metrics. The tasks are
-Traefik too, answering its ping: a slower server would hide the router. Needs `wrk`, which asks both in turns.
+Two hosts with a task each. All routers run on the first, publish in host mode, and reach the tasks over an
+overlay. Of the two configured by hand, one retries and has metrics as routes do, and one has Traefik's bare
+defaults. The tasks are Traefik too, answering its ping: a slower server would hide the router. Needs `wrk`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from tests.network import traefik
 
 CLIENTS = 64
 RATIO_MIN = 0.95
-_TARGET, _BY_HAND = 8000, 8443
+_TARGET = 8000
+_ROUTE, _ALIKE, _BARE = 443, 8443, 9443
+"""The routers, by their published ports."""
+_METRICS = ("addRoutersLabels=true", "addServicesLabels=false", "addEntryPointsLabels=false")
 _TRAEFIK = (router_image.IMAGE, "--global.checkNewVersion=false", "--global.sendAnonymousUsage=false")
 
 
@@ -42,21 +45,24 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
             network_id, first = await create_network(lab, "front"), lab.layout.nodes[0]
             service_id = await create(lab, _web_spec(network_id))
             await board.until(lambda: len(board.running(service_id)) == 2, timeout=PHASE_TIMEOUT_SECONDS)
-            config = json.dumps(_config(board.running(service_id), network_id))
-            Path(directory, "routes.yml").write_text(config)
-            await create(lab, _by_hand_spec(network_id, first.name, directory))
-            rates: dict[int, list[float]] = {443: [], _BY_HAND: []}
+            for port in (_ALIKE, _BARE):
+                config = _config(board.running(service_id), network_id, retries=port == _ALIKE)
+                Path(directory, f"{port}.yml").write_text(json.dumps(config))
+                await create(lab, _by_hand_spec(network_id, first.name, directory, port))
+            rates: dict[int, list[float]] = {_ROUTE: [], _ALIKE: [], _BARE: []}
             for port in rates:
                 await until_served(f"https://{NAME}@{first.address}:{port}/ping")
-                await _rate(first.address, port, 1)
             for number in range(options.rounds):
                 for port in sorted(rates, reverse=number % 2 == 1):
                     rates[port].append(await _rate(first.address, port, options.seconds))
-    report.figure(f"route, {CLIENTS} clients: requests a second", round(statistics.median(rates[443])))
-    report.figure("Traefik by hand: requests a second", round(statistics.median(rates[_BY_HAND])))
-    ratios = [ours / theirs for ours, theirs in zip(*rates.values(), strict=True)]
-    report.figure("route / by hand, median of the rounds", statistics.median(ratios), at_least=RATIO_MIN)
-    report.rows.append(("  rounds", " ".join(f"{ratio:.2f}" for ratio in ratios), "", ""))
+    report.figure(f"route, {CLIENTS} clients: requests a second", round(statistics.median(rates[_ROUTE])))
+    for port, what, target in (
+        (_ALIKE, "with retries and metrics", RATIO_MIN),
+        (_BARE, "without them", None),
+    ):
+        ratios = [ours / theirs for ours, theirs in zip(rates[_ROUTE], rates[port], strict=True)]
+        report.figure(f"route / Traefik by hand {what}", statistics.median(ratios), at_least=target)
+        report.rows.append(("  in each round", " ".join(f"{ratio:.2f}" for ratio in ratios), "", ""))
 
 
 def _web_spec(network_id: str) -> pb.ServiceSpec:
@@ -67,27 +73,31 @@ def _web_spec(network_id: str) -> pb.ServiceSpec:
     return spec
 
 
-def _by_hand_spec(network_id: str, hostname: str, directory: str) -> pb.ServiceSpec:
-    command = [*_TRAEFIK, "--entryPoints.https.address=:443", "--providers.file.directory=/config"]
-    spec = service_spec("by-hand", command, replicas=1)
+def _by_hand_spec(network_id: str, hostname: str, directory: str, port: int) -> pb.ServiceSpec:
+    command = [*_TRAEFIK, "--entryPoints.https.address=:443", f"--providers.file.filename=/config/{port}.yml"]
+    if port == _ALIKE:
+        command += (f"--metrics.prometheus.{setting}" for setting in _METRICS)
+    spec = service_spec(f"by-hand-{port}", command, replicas=1)
     spec.task_template.networks.add(target=network_id)
     spec.task_template.placement.constraints.append(f"node.hostname=={hostname}")
     spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_BIND, source=directory, target="/config")
-    spec.endpoint_spec.ports.add(published_port=_BY_HAND, target_port=443, publish_mode=pb.PUBLISH_MODE_HOST)
+    spec.endpoint_spec.ports.add(published_port=port, target_port=443, publish_mode=pb.PUBLISH_MODE_HOST)
     return spec
 
 
-def _config(tasks: Sequence[pb.Task], network_id: str) -> dict[str, object]:
+def _config(tasks: Sequence[pb.Task], network_id: str, *, retries: bool) -> dict[str, object]:
     attachments = (each for task in tasks for each in task.networks_attachments)
     addresses = [each.addresses[0].partition("/")[0] for each in attachments if each.network.id == network_id]
     servers = [{"url": f"http://{address}:{_TARGET}"} for address in addresses]
     # The same key as the router's: with Traefik's own, RSA handshakes would take much of each run.
     pair = default_certificate()
     files = {"certFile": pair.chain_pem, "keyFile": pair.key_pem.decode()}
+    router = {"rule": f"Host(`{NAME}`)", "entryPoints": ["https"], "service": "web", "tls": {}}
     return {
         "tls": {"stores": {"default": {"defaultCertificate": files}}},
         "http": {
-            "routers": {"web": {"rule": f"Host(`{NAME}`)", "service": "web", "tls": {}}},
+            "routers": {"web": router | ({"middlewares": ["retry"]} if retries else {})},
+            "middlewares": {"retry": {"retry": {"attempts": 3}}},
             "services": {"web": {"loadBalancer": {"servers": servers}}},
         },
     }
@@ -108,7 +118,7 @@ async def _rate(address: str, port: int, seconds: int) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.route_throughput", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=int, default=3, help="of each run")
     return run("route_throughput", measure, parser)
 

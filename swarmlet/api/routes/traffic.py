@@ -36,7 +36,7 @@ _KEEP_PATHS: Final = tuple(
 
 def traffic_arguments(config: pb.RouterConfig) -> list[str]:
     return [
-        *_METRICS,
+        *(() if config.no_metrics else _METRICS),
         *(_ACCESS_LOG if config.access_log else ()),
         *(_KEEP_PATHS if config.keep_paths else ()),
     ]

@@ -2770,6 +2770,7 @@ class RouterConfig(_message.Message):
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     ACCESS_LOG_FIELD_NUMBER: _builtins.int
     KEEP_PATHS_FIELD_NUMBER: _builtins.int
+    NO_METRICS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Traefik 3; empty: the default of this version."""
     proxy_protocol: _builtins.bool
@@ -2778,6 +2779,8 @@ class RouterConfig(_message.Message):
     """A line for each request in the router's log. From feature level 4 on."""
     keep_paths: _builtins.bool
     """Tasks get paths with "//" as they were sent, and ";" in queries as "%3B". From feature level 4 on."""
+    no_metrics: _builtins.bool
+    """The router does not count requests, which saves CPU time. From feature level 4 on."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Which nodes run it; empty: all that can."""
@@ -2795,10 +2798,11 @@ class RouterConfig(_message.Message):
         proxy_protocol: _builtins.bool = ...,
         access_log: _builtins.bool = ...,
         keep_paths: _builtins.bool = ...,
+        no_metrics: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "constraints", b"constraints", "image", b"image", "keep_paths", b"keep_paths", "proxy_protocol", b"proxy_protocol", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "constraints", b"constraints", "image", b"image", "keep_paths", b"keep_paths", "no_metrics", b"no_metrics", "proxy_protocol", b"proxy_protocol", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -99,6 +99,8 @@ def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster
     old, new = current.spec.router, changed.spec.router
     if new.access_log and not old.access_log:
         require_feature("--router-access-log", ROUTE_TRAFFIC_LEVEL, view.feature_level)
+    if new.no_metrics and not old.no_metrics:
+        require_feature("--router-metrics=false", ROUTE_TRAFFIC_LEVEL, view.feature_level)
     if new.keep_paths and not old.keep_paths:
         require_feature("--router-keep-paths", ROUTE_TRAFFIC_LEVEL, view.feature_level)
         # Their routers would pass /api/../admin on to the tasks of /api.

@@ -75,7 +75,7 @@ function Plot({ title, values, errors, live, least, format, of, empty, found, gr
       <svg viewBox="0 0 ${last} ${HEIGHT}" preserveAspectRatio="none">
         <path class="grid" d="M0,0H${last}M0,${HEIGHT / 2}H${last}" /><path class="fill" d=${area} /><path class="line" d=${line} />
         ${errors?.some(Boolean) && html`<path class="line errors" d=${paths(errors, top).line} />`}</svg>
-      ${!known.length && html`<p>${found.missing || found.error ? "No measurements" : empty ?? "The first measurement comes within a minute"}</p>`}
+      ${!known.length && html`<p>${found.missing || found.error ? "No measurements" : empty || "The first measurement comes within a minute"}</p>`}
       ${apart(groups.flat()).map((each) => html`<i class="deployed ${each.rollback ? "back" : ""}" style=${at(each.place)}></i>`)}
       ${groups.map((group) => html`<b class=${group.at(-1).rollback ? "back" : ""} title=${group.map(described).join("\n")}
         style=${{ ...at(group[0].place), translate: `${-100 * group[0].place}%` }}>${label(group)}</b>`)}
@@ -100,6 +100,7 @@ export function Plots({ kind, row }) {
   const last = found.cpu.length - 1;
   const placeOf = (at) => 1 - (found.until - at) / (last * found.step);
   const unknown = found.cpu.map(() => null);
+  const uncounted = "No router has counted requests yet";
   const isNode = kind === "node";
   // Nodes also know that a service used nothing before it existed.
   const since = (values) => values.map((value, x) => (!isNode && x / last < placeOf(row.created) && !value ? null : value));
@@ -119,7 +120,8 @@ export function Plots({ kind, row }) {
       <${Plot} title="Memory" values=${since(found.memory)} live=${live?.[1]} least=${2 ** 20} format=${bytes}
         of=${isNode ? `of ${bytes(row.memory)}` : limit(row.memoryLimit, bytes)} ...${shared} /></div>
     ${row.routes?.length > 0 && html`<div class="plots">
-      <${Plot} title="Requests" values=${since(found.requests ?? unknown)} errors=${found.errors && since(found.errors)} least=${0.5} format=${rate} ...${shared} />
+      <${Plot} title="Requests" values=${since(found.requests ?? unknown)} errors=${found.errors && since(found.errors)} least=${0.5} format=${rate}
+        empty=${!found.requests && uncounted} ...${shared} />
       <${Plot} title="Response time" values=${found.latency ?? unknown} least=${5} format=${duration} of="mean"
-        empty=${found.requests && "No requests"} ...${shared} /></div>`}</section>`;
+        empty=${found.requests ? "No requests" : uncounted} ...${shared} /></div>`}</section>`;
 }

@@ -337,6 +337,9 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @BoolFlag.option(
     "--router-keep-paths", default=None, help='Pass "//" in paths and ";" in queries on to tasks'
 )
+@BoolFlag.option(
+    "--router-metrics", default=None, help="Count and time the requests of routes (default true)"
+)
 @BoolFlag.option("--with-registry-auth", default=None, help="Send your login for --router-image to the swarm")
 @click.pass_context
 def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
@@ -382,7 +385,9 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     url = _notify_url(given["notify"])
     login = _router_login(given)
     cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
-    is_new = login or given["router_access_log"] or given["router_keep_paths"]
+    is_new = (
+        login or given["router_access_log"] or given["router_keep_paths"] or given["router_metrics"] is False
+    )
     if is_new and cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
         raise CliError(f"the router's settings have no effect yet: {TOO_OLD}")
     if url and not cluster.HasField("notifications"):
@@ -402,6 +407,8 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
 def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
     set_given(spec.router, given, {"router_image": "image"})
     set_given(spec.router, given, {"router_access_log": "access_log", "router_keep_paths": "keep_paths"})
+    if given["router_metrics"] is not None:
+        spec.router.no_metrics = not given["router_metrics"]
     if given["router_constraint_add"] or given["router_constraint_rm"]:
         kept = {"".join(each.split()): each for each in spec.router.constraints}
         for each in given["router_constraint_rm"]:

@@ -3,6 +3,7 @@
 import pytest
 
 from swarmlet.api.routes.spec import route_text
+from swarmlet.api.routes.traffic import traffic_arguments
 from swarmlet.compose.export import describe
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
@@ -167,3 +168,14 @@ def test_a_stack_with_a_route_that_it_cannot_have_changes_nothing(cluster, new, 
 
     assert reason in deploy(cluster, old="'a.test:80'", new=new).output
     assert cluster.versions() == before
+
+
+def test_the_routers_metrics_and_access_log_are_turned_on_and_off(cluster):
+    def after(*flags):
+        assert cluster.run("swarm", "update", *flags).exit_code == 0
+        arguments = " ".join(traffic_arguments(cluster.view.cluster().spec.router))
+        return "--metrics" in arguments, "--accessLog" in arguments
+
+    assert after("--router-access-log") == (True, True)
+    assert after("--router-metrics=false") == (False, True)
+    assert after("--router-metrics", "--router-access-log=false") == (True, False)
