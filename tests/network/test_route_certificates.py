@@ -174,6 +174,7 @@ def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(t
         assert knot.texts() == ["_acme-challenge.home.example.com"]
 
         first = served(site, name, root, others)
+        site.commands.use_live_manager()
         site.until(lambda: not knot.texts(), "no record is left")
         site.swarmlet("certificate", "renew", wildcard)
         site.until(lambda: served(site, name, root, others) != first, "the new certificate")
