@@ -213,7 +213,7 @@ class ServiceConverter:
                 "File": {**DEFAULT_FILE, **schema.FILE_REFERENCE.to_api(reference), "Name": target},
             }
             if variables := reference.get(schema.EXTENSION, {}).get("env"):
-                found[target]["Env"] = variables
+                found[key]["Env"] = variables
         return sorted(found.values(), key=lambda entry: str(entry[f"{word.capitalize()}Name"]))
 
     def _credential_spec(self) -> dict[str, Any] | None:

@@ -169,3 +169,14 @@ def test_data_is_pinned_and_routed_services_without_it_start_first(
         is_pinned,
         is_single,
     )
+
+
+def test_secret_can_be_a_variable(tmp_path):
+    text = """
+        services: {web: {image: a, secrets: [{source: db, x-swarmlet: {env: DB}}]}}
+        secrets: {db: {file: db}}
+        """
+
+    spec = translated(tmp_path, text, {"db": "password"}).stack.services["web"]
+
+    assert [list(secret.env) for secret in spec.task_template.container_spec.secrets] == [["DB"]]
