@@ -124,6 +124,8 @@ def _names() -> set[str]:
         metric
         for metric in all_metrics()
         if metric.by not in (Scope.ENGINE, Scope.KERNEL, Scope.IPVS, Scope.ROUTER)
+        # It has no backup jobs either.
+        and not metric.name.startswith("swarmlet_backup_")
     )
     return {m.name + ("_bucket" if m.kind is Kind.HISTOGRAM else "") for m in reported}
 
