@@ -124,6 +124,7 @@ def site(directory):
             "shop.test:8000",
             "shop.test/admin:8000,basic-auth=users",
             f'shop.test/api:8000,strip-path,"header=X-Text:{quoted}",header=Server:',
+            "shop.test/pictures:8000",
             "www.shop.test,redirect-to=shop.test",
             "shop.test/old,redirect-to=https://other.test/$1",
             "sticky.test:8000,sticky",
@@ -176,6 +177,7 @@ def test_other_spellings_of_a_guarded_path_do_not_reach_the_task(site):
     expected = {
         **dict.fromkeys(["/admin", "//admin", "/x/../admin", "/%61dmin", "/x/%2e%2e/admin"], 401),
         **dict.fromkeys(["/ADMIN", "/admin;x", "/admin%2Fx", "/x/..%2Fadmin", "/x/..;/admin"], 403),
+        **dict.fromkeys(["/pictures/..%2Fadmin", "/pictures/%2e%2e%2fadmin", "/pictures/..%5Cadmin"], 403),
         **dict.fromkeys(["/", "/administrator", "/x/admin", "/a%2Fb", "/.well-known/x"], 200),
     }
 
@@ -364,9 +366,9 @@ def test_a_node_of_the_previous_release_passes_no_request_around_a_guard(site, d
         "private", "--constraint=node.role==worker", "--route=open.test/private:8000,basic-auth=users"
     )
 
-    # A task that lacks a new port stays in the table with its own routes, while its successor starts.
+    # A task that lacks a new port stays in the table with its own routes, while its successor finds no node.
     guard = ("--route-add=wiki.test:8000,basic-auth=users", "--route-add=new.test:8001")
-    site.update("wiki", "--detach", "--update-order=start-first", *guard)
+    site.update("wiki", "--detach", "--update-order=start-first", "--reserve-cpu=1000", *guard)
 
     site.until_served("https://wiki.test/", 503)
     guarded = [

@@ -17,7 +17,7 @@ from typing import Any, Final
 from swarmlet.api import pb
 from swarmlet.api.routes.older_nodes import is_guarded, real_routes
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
-from swarmlet.api.routes.spec import route_name
+from swarmlet.api.routes.spec import PATH_LENGTH_MAX, route_name
 from swarmlet.network.table import EndpointTable
 
 PRIORITY_STEP: Final = 4
@@ -26,6 +26,7 @@ UNAVAILABLE: Final = "route:unavailable"
 """A service without servers."""
 USER_HEADER: Final = "X-Forwarded-User"
 
+_PRIORITY_ABOVE_ROUTES: Final = PRIORITY_STEP * (PATH_LENGTH_MAX + 2)
 _PASSWORDS: Final = "passwords:"
 _RECORD: Final = "agent:options"
 _SLASH: Final = r"(/|\\|%2f|%5c)"
@@ -67,9 +68,8 @@ class OptionTranslator:
         """Adds the routers of a route. `plain` is the one that it would have without options and proxies."""
         name = traefik_name(route)
         direct = self._routers[name] = self._with_options(route, plain, proxies=())
-        if route.path and is_guarded(route):
-            refusing = self._routers[f"{name}:spellings"] = self._refuse_spellings(route, host_rule, plain)
-            self._add_proxied(f"{name}:spellings", refusing, refusing)
+        if is_guarded(route):
+            self._refuse_spellings(route, host_rule, plain)
         if self._from_proxy:
             self._add_proxied(name, direct, self._with_options(route, plain, self._access.trusted_proxies))
 
@@ -145,21 +145,26 @@ class OptionTranslator:
             "forwardAuth": settings | ({"authResponseHeaders": list(auth.headers)} if auth.headers else {})
         }
 
-    def _refuse_spellings(self, route: pb.Route, host_rule: str, plain: Json) -> Json:
-        """Returns a router that refuses what servers may read as a guarded path, but Traefik does not.
+    def _refuse_spellings(self, route: pb.Route, host_rule: str, plain: Json) -> None:
+        """Adds routers that refuse what servers may read as a guarded path, but Traefik does not.
 
-        Examples are /ADMIN, /admin;x and /x/..%2Fadmin, which a shorter route would serve without the guard.
+        Examples are /ADMIN, /admin;x and /x/..%2Fadmin, which another route would serve without the guard.
         """
-        segments = "".join(f"{_SLASH}+{re.escape(each)}(;[^/]*)?" for each in route.path.split("/")[1:])
-        pattern = rf"(?i)^{segments}({_SLASH}|$)|{_SLASH}[.][.]?({_SLASH}|;)"
+        # Dots lead out of any route of the name, also a longer one.
+        refused = {f"{route.host}:dots": (f"{_SLASH}[.][.]?({_SLASH}|;)", _PRIORITY_ABOVE_ROUTES)}
+        if route.path:
+            segments = "".join(f"{_SLASH}+{re.escape(each)}(;[^/]*)?" for each in route.path.split("/")[1:])
+            refused[f"{traefik_name(route)}:spellings"] = (f"^{segments}({_SLASH}|$)", plain["priority"] - 1)
         # No client has this address.
         self._middlewares["refuse"] = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
-        return plain | {
-            "rule": f"{host_rule} && PathRegexp(`{pattern}`)",
-            "priority": plain["priority"] - 1,
-            "middlewares": ["refuse"],
-            "service": UNAVAILABLE,
-        }
+        for name, (pattern, priority) in refused.items():
+            router = self._routers[name] = plain | {
+                "rule": f"{host_rule} && PathRegexp(`(?i){pattern}`)",
+                "priority": priority,
+                "middlewares": ["refuse"],
+                "service": UNAVAILABLE,
+            }
+            self._add_proxied(name, router, router)
 
 
 def traefik_name(route: pb.Route) -> str:
