@@ -48,7 +48,7 @@ listen plain
 listen redirect
     mode http
     bind {own}:80
-    http-request redirect scheme https
+    http-request redirect location https://%[req.hdr(host),field(1,:)]%[pathq]
 listen secure
     mode http
     bind {own}:443 ssl crt {pem}
