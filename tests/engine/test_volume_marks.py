@@ -29,10 +29,8 @@ async def call(runtime, name, **operation):
     assert answers[-1].is_done
 
 
-@pytest.mark.parametrize(("placement", "is_kept"), [({}, True), ({"pin_volumes": False}, False)])
-async def test_written_volume_without_a_name_is_kept_unless_its_data_does_not_matter(
-    daemon, client, placement, is_kept
-):
+@pytest.mark.parametrize("placement", [{}, {"pin_volumes": False}])
+async def test_written_volume_without_a_name_is_kept_however_its_task_is_placed(daemon, client, placement):
     task = make_task("sh", "-c", "echo row >/v/rows")
     task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, target="/v")
     task.spec.placement.MergeFrom(pb.Placement(**placement))
@@ -42,7 +40,7 @@ async def test_written_volume_without_a_name_is_kept_unless_its_data_does_not_ma
 
     await controller.remove()
 
-    assert len(client.volumes()["Volumes"] or []) == len(before) + is_kept
+    assert len(client.volumes()["Volumes"] or []) == len(before) + 1
 
 
 async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_unmarked(daemon):

@@ -1079,7 +1079,6 @@ class UnnamedVolume(_message.Message):
     IS_PINNED_FIELD_NUMBER: _builtins.int
     HAS_DATA_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    IS_DISPOSABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     target: _builtins.str
     service: _builtins.str
@@ -1088,8 +1087,6 @@ class UnnamedVolume(_message.Message):
     has_data: _builtins.bool
     size_bytes: _builtins.int
     """When its task ended."""
-    is_disposable: _builtins.bool
-    """Its service says that its data does not matter."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the last container that has it was created."""
@@ -1105,11 +1102,10 @@ class UnnamedVolume(_message.Message):
         is_pinned: _builtins.bool = ...,
         has_data: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
-        is_disposable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_data", b"has_data", "is_disposable", b"is_disposable", "is_pinned", b"is_pinned", "name", b"name", "service", b"service", "since", b"since", "size_bytes", b"size_bytes", "slot", b"slot", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_data", b"has_data", "is_pinned", b"is_pinned", "name", b"name", "service", b"service", "since", b"since", "size_bytes", b"size_bytes", "slot", b"slot", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

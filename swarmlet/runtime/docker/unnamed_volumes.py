@@ -45,14 +45,12 @@ class UnnamedVolumes:
 
     async def record(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Records the task as the owner of its new container's volumes. Raises SwarmletError."""
-        placement = task.spec.placement
-        is_pinned = inherits_unnamed(task, placement)
+        is_pinned = inherits_unnamed(task, task.spec.placement)
         inherited = {volume.name for volume in task.unnamed_volumes}
         mounts = list(_mounts(container, inherited))
         for mount in mounts:
             record = _record(container, mount)
             record.is_pinned, record.has_data = is_pinned, record.name in inherited
-            record.is_disposable = placement.HasField("pin_volumes") and not placement.pin_volumes
             # A daemon that may not use the engine's files leaves these volumes to the engine.
             with suppress(OSError):
                 await asyncio.to_thread(volume_files.write_record, _volume(mount), record)
@@ -103,8 +101,6 @@ class UnnamedVolumes:
             record = record or _record(container, mount)
             if record.has_data:
                 return True
-            if record.is_disposable and not is_claimed:
-                return False
             record.has_data = await archives.has_newer_file(directory, recorded_ns)
             if not record.has_data and (record.is_pinned or not is_claimed):
                 return record.is_pinned
