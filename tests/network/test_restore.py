@@ -257,7 +257,7 @@ def test_a_volume_of_a_lost_node_comes_back_on_another_and_the_old_copy_stays_un
     lab, home = shop.lab, shop.node_of("shop_web")
     lab.lab("kill", home)
     lab.use_live_manager()
-    lab.until(lambda: lab.status()[home]["state"] == "Down", f"{home} down", timeout=90)
+    lab.until(lambda: "Down" in lab.swarmlet("node", "ls"), f"{home} down", timeout=90)
 
     shop.restore("shop_uploads")
 
