@@ -27,9 +27,9 @@ node's description says which level its version knows.
 1: the first that there is; it asks for nothing that versions before it do not do.
 2: volume claims; networks with the drivers of plugins.
 3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
-4: secrets and configs that change with their services; single writers; backups of volumes.
-   Options of routes, and trusted proxies.
-   Files of Compose projects. Pushed images. Wildcards, the DNS challenge, external account binding.
+4: secrets and configs that change with their services; secrets as variables; single writers; backups of
+   volumes; files of Compose projects; pushed images; options of routes, trusted proxies, wildcards, the DNS
+   challenge and external account binding.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2

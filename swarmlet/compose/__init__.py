@@ -2,7 +2,7 @@
 
 `read` turns files into a `Project`; `convert` turns it into the specs that Docker's client would
 send. Pure, except that a function of the caller's reads the files that a Compose file names.
-Nothing here talks to a daemon.
+`up` reads them by Docker Compose's rules instead. Nothing here talks to a daemon.
 """
 
 from __future__ import annotations
