@@ -17,6 +17,7 @@ from typing import Any, Final
 from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.agent.router.options import (
     PRIORITY_STEP,
+    REFUSE,
     UNAVAILABLE,
     Access,
     OptionTranslator,
@@ -123,9 +124,8 @@ def credentials_in(text: bytes) -> tuple[dict[str, pb.KeyPair], str]:
         for files in config["tls"].get("certificates", ())
     }
     middleware = config["http"]["middlewares"].get("thumbprint")
-    return certificates, middleware["headers"]["customRequestHeaders"][
-        THUMBPRINT_HEADER
-    ] if middleware else ""
+    thumbprint = middleware["headers"]["customRequestHeaders"][THUMBPRINT_HEADER] if middleware else ""
+    return certificates, thumbprint
 
 
 def _tasks(
@@ -200,8 +200,7 @@ def _add_hooks(routers: Json, services: Json) -> None:
 
 def _refuse_dot_segments(routers: Json, middlewares: Json) -> None:
     """Refuses paths like /api/../admin, which a task would resolve to one outside of its route."""
-    # No client has this address.
-    middlewares["refuse"] = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
+    middlewares["refuse"] = REFUSE
     rule = "PathRegexp(`/[.][.]?(/|$)`)"
     router = routers["http:dots"] = _on_http(rule, PRIORITY_MAX - 1, "refuse", UNAVAILABLE)
     routers["https:dots"] = router | {"entryPoints": ["https"], "tls": {}}

@@ -24,6 +24,8 @@ PRIORITY_STEP: Final = 4
 """Between the priorities of routes. A route also uses the one above its own, and the one below."""
 UNAVAILABLE: Final = "route:unavailable"
 """A service without servers."""
+REFUSE: Final = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
+"""A middleware that responds 403, since no client has this address."""
 USER_HEADER: Final = "X-Forwarded-User"
 
 _PRIORITY_ABOVE_ROUTES: Final = PRIORITY_STEP * (PATH_LENGTH_MAX + 2)
@@ -155,8 +157,7 @@ class OptionTranslator:
         if route.path:
             segments = "".join(f"{_SLASH}+{re.escape(each)}(;[^/]*)?" for each in route.path.split("/")[1:])
             refused[f"{traefik_name(route)}:spellings"] = (f"^{segments}({_SLASH}|$)", plain["priority"] - 1)
-        # No client has this address.
-        self._middlewares["refuse"] = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
+        self._middlewares["refuse"] = REFUSE
         for name, (pattern, priority) in refused.items():
             router = self._routers[name] = plain | {
                 "rule": f"{host_rule} && PathRegexp(`(?i){pattern}`)",
