@@ -52,7 +52,9 @@ class PushedImages:
     async def names(self) -> list[str]:
         """The images for the node's description; none unless `follow` runs. Raises SwarmletError."""
         if self._names is None and self._changed is not None:
-            await self._refresh()
+            # An engine with a damaged image may refuse the list, and still run tasks.
+            with suppress(EngineRefused):
+                await self._refresh()
         return self._names or []
 
     async def follow(self, changed: Callable[[], None]) -> None:
