@@ -8,6 +8,7 @@ from typing import Any
 
 from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, convert
 from swarmlet.compose.project import Project, absolute
+from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.mounts import Deployed, Mount, Mounts
 from swarmlet.compose.up.names import dns_name, object_name, service_name
@@ -54,6 +55,7 @@ def translate(application: Application, deployed: Deployed) -> Translation:
         service["volumes"], configs = mounts.translate(key, written.get("user", ""))
         service["configs"] = [*service["configs"], *configs]
         service["depends_on"] = _dependencies(application, key)
+        _name_login_services(application, service)
     content = {
         "services": rewritten,
         "networks": _networks(project),
@@ -78,6 +80,18 @@ def translate(application: Application, deployed: Deployed) -> Translation:
         },
     )
     return Translation(stack, mounts.lines, sorted({*ignored, *project.findings.ignored}))
+
+
+def _routes_with_options(service: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [route for route in service.get(EXTENSION, {}).get("routes", ()) if isinstance(route, dict)]
+
+
+def _name_login_services(application: Application, service: Mapping[str, Any]) -> None:
+    """Gives the project's login services their names in the swarm, also those that are not deployed now."""
+    for route in _routes_with_options(service):
+        key, _, rest = route.get("forward_auth", "").partition(":")
+        if key in application.project.section("services") or key in application.inactive:
+            route["forward_auth"] = f"{service_name(application.origin.name, key)}:{rest}"
 
 
 def _dependencies(application: Application, name: str) -> dict[str, Any]:
@@ -159,8 +173,12 @@ def _networks(project: Project) -> dict[str, Any]:
 
 
 def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str, Any]:
-    """The secrets or configs that services get; Compose does not read the others."""
+    """The secrets or configs that services and routes get; Compose does not read the others."""
     used = {reference["source"] for service in services.values() for reference in service[kind]}
+    if kind == "secrets":
+        used |= {
+            route.get("basic_auth") for each in services.values() for route in _routes_with_options(each)
+        }
     found = {key: dict(each) for key, each in project.section(kind).items() if key in used}
     for key, each in found.items():
         if not each.get("external"):

@@ -180,3 +180,28 @@ def test_secret_can_be_a_variable(tmp_path):
     spec = translated(tmp_path, text, {"db": "password"}).stack.services["web"]
 
     assert [list(secret.env) for secret in spec.task_template.container_spec.secrets] == [["DB"]]
+
+
+def test_secret_that_only_a_route_uses_is_deployed(tmp_path):
+    text = """
+        services: {web: {image: a, x-swarmlet: {routes: [{host: a.test, port: 80, basic_auth: staff}]}}}
+        secrets: {staff: {file: staff}, unused: {file: missing}}
+        """
+
+    stack = translated(tmp_path, text, {"staff": "ada:{SHA}GpHWL3ymc5liWkNopqtdSjuqYHM="}).stack
+
+    assert [secret.name for secret in stack.secrets] == ["shop_staff"]
+    assert stack.services["web"].endpoint_spec.routes[0].options.basic_auth == "shop_staff"
+
+
+@pytest.mark.parametrize("selected", [(), ("web",)])
+def test_login_service_is_that_of_the_project_also_when_it_is_not_deployed_now(tmp_path, selected):
+    text = """
+        services:
+          web: {image: a, x-swarmlet: {routes: [{host: a.test, port: 80, forward_auth: "auth:81/check"}]}}
+          auth: {image: a, x-swarmlet: {routes: ["auth.test:81"]}}
+        """
+
+    (route,) = translated(tmp_path, text, selected=selected).stack.services["web"].endpoint_spec.routes
+
+    assert route.options.forward_auth == pb.ForwardAuth(service="shop_auth", port=81, path="/check")
