@@ -177,6 +177,7 @@ def test_other_spellings_of_a_guarded_path_do_not_reach_the_task(site):
     expected = {
         **dict.fromkeys(["/admin", "//admin", "/x/../admin", "/%61dmin", "/x/%2e%2e/admin"], 401),
         **dict.fromkeys(["/ADMIN", "/admin;x", "/admin%2Fx", "/x/..%2Fadmin", "/x/..;/admin"], 403),
+        **dict.fromkeys(["/;/admin", "/;x/admin/"], 403),
         **dict.fromkeys(["/pictures/..%2Fadmin", "/pictures/%2e%2e%2fadmin", "/pictures/..%5Cadmin"], 403),
         **dict.fromkeys(["/", "/administrator", "/x/admin", "/a%2Fb", "/.well-known/x"], 200),
     }

@@ -150,13 +150,18 @@ class OptionTranslator:
     def _refuse_spellings(self, route: pb.Route, host_rule: str, plain: Json) -> None:
         """Adds routers that refuse what servers may read as a guarded path, but Traefik does not.
 
-        Examples are /ADMIN, /admin;x and /x/..%2Fadmin, which another route would serve without the guard.
+        Examples are /ADMIN, /;x/admin and /x/..%2Fadmin, which another route would serve without the guard.
         """
         # Dots lead out of any route of the name, also a longer one.
         refused = {f"{route.host}:dots": (f"{_SLASH}[.][.]?({_SLASH}|;)", _PRIORITY_ABOVE_ROUTES)}
         if route.path:
-            segments = "".join(f"{_SLASH}+{re.escape(each)}(;[^/]*)?" for each in route.path.split("/")[1:])
-            refused[f"{traefik_name(route)}:spellings"] = (f"^{segments}({_SLASH}|$)", plain["priority"] - 1)
+            # Servlet containers drop the parameters of each segment, and then the empty segments.
+            separator = f"((;[^/]*)?{_SLASH})+"
+            segments = "".join(separator + re.escape(each) for each in route.path.split("/")[1:])
+            refused[f"{traefik_name(route)}:spellings"] = (
+                f"^{segments}({_SLASH}|;|$)",
+                plain["priority"] - 1,
+            )
         self._middlewares["refuse"] = REFUSE
         for name, (pattern, priority) in refused.items():
             router = self._routers[name] = plain | {

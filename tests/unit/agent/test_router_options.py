@@ -1,6 +1,7 @@
 """What the router's configuration does when a guard lacks something. Real requests: `tests/network`."""
 
 import json
+import re
 
 import pytest
 
@@ -48,3 +49,12 @@ def test_challenges_come_before_all_routes_on_both_ports():
     for port in ("http", "https"):
         first = max((each for each in routers if each["entryPoints"] == [port]), key=lambda r: r["priority"])
         assert CHALLENGE_PATH in first["rule"]
+
+
+def test_parameters_in_any_segment_do_not_hide_a_guarded_path():
+    routers = routers_of(a_table("a.test:80", "a.test/my/admin:80,basic-auth=users"))
+    pattern = routers["a.test/my/admin:spellings"]["rule"].split("`")[-2]
+    refused = ["/;x/my/admin", "/my/;/admin/", "/my;x/admin;y", "/MY;x%2Fadmin"]
+    others = ["/my/administrator", "/my;admin", "/x;/my/admin"]
+
+    assert [path for path in (*refused, *others) if re.search(pattern, path)] == refused
