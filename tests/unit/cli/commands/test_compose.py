@@ -116,3 +116,14 @@ def test_sent_folder_survives_an_export_and_an_update_by_docker(shop):
     assert by_docker == spec
     assert result.exit_code == 0, result.output
     assert list(shop.service("shop_web").spec.task_template.container_spec.configs) == sent
+
+
+def test_stack_deploy_and_compose_up_warn_when_they_replace_each_others_mounts(shop):
+    as_stack = ("stack", "deploy", "-c", "compose.yaml", "shop")
+
+    first, again, back = (shop.run(*words).stderr for words in (as_stack, as_stack, ("compose", "up")))
+
+    assert "/state at /state, WITHOUT the data in volume shop_dir-state" in first
+    assert "/site at /site, in place of files that were sent to the nodes" in first
+    assert " gets " not in again
+    assert "gets volume shop_dir-state at /state, WITHOUT the data in the node's path /" in back
