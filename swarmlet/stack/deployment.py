@@ -254,12 +254,13 @@ def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) ->
     postponed: dict[str, Sequence[str]] = {}
     holders: dict[Hashable, list[str]] = {}
     moving = {route_name(move.route) for move in moves}
+    keys = {change.spec.name: change.key for change in services}
     for change in services:
         # It must also wait for services that have its port now, and will give it up.
         needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
         # And for its login services, which must exist first.
         logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
-        needs += [each.key for each in services if each.spec.name in logins and each.key in postponed]
+        needs += [keys[name] for name in sorted(logins) if keys.get(name) in postponed]
         needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
         if needs and change.starts_rollout:
             postponed[change.key] = [*dict.fromkeys(needs)]

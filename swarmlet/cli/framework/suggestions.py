@@ -19,14 +19,12 @@ _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "co
 """Searched in this order for a command that was typed without its noun."""
 
 _HABITS: Mapping[str, str] = {
-    "build": "build images with docker build",
+    "build": "docker build and swarmlet image push IMAGE, or swarmlet compose up",
     "container": "swarmlet service ps SERVICE",
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
-    "down": "swarmlet stack rm STACK",
-    "compose": "swarmlet stack deploy -c FILE STACK",
-    "image": "swarmlet system df --verbose",
-    "images": "swarmlet system df --verbose",
+    "down": "swarmlet compose down, or swarmlet stack rm STACK",
+    "images": "swarmlet image ls, or swarmlet system df --verbose for those from registries",
     "kill": "swarmlet service rm SERVICE",
     "login": "docker login on this host, and --with-registry-auth for services whose images need it",
     "ls": "swarmlet service ls",
@@ -39,6 +37,7 @@ _HABITS: Mapping[str, str] = {
     "port": "swarmlet service ls",
     "ps": "swarmlet service ps SERVICE, or swarmlet node ps for all tasks of this node",
     "pull": "nodes pull images themselves: swarmlet service update --image IMAGE SERVICE",
+    "push": "swarmlet image push IMAGE",
     "run": "swarmlet service create IMAGE",
     "service status": "swarmlet service ps SERVICE",
     "stack status": "swarmlet stack ps STACK",
@@ -47,7 +46,7 @@ _HABITS: Mapping[str, str] = {
     "stop": "swarmlet service scale SERVICE=0",
     "swarm token": "swarmlet swarm join-token worker",
     "top": "swarmlet service stats SERVICE",
-    "up": "swarmlet stack deploy -c FILE STACK",
+    "up": "swarmlet compose up, or swarmlet stack deploy -c FILE STACK",
     "volume": "swarmlet system df --verbose",
 }
 """For commands that Docker's users type by habit, but are different here: below that noun, or anywhere."""
