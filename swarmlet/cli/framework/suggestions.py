@@ -24,7 +24,6 @@ _HABITS: Mapping[str, str] = {
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
     "down": "swarmlet compose down, or swarmlet stack rm STACK",
-    "images": "swarmlet image ls, or swarmlet system df --verbose for those from registries",
     "kill": "swarmlet service rm SERVICE",
     "login": "docker login on this host, and --with-registry-auth for services whose images need it",
     "ls": "swarmlet service ls",

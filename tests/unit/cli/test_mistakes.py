@@ -38,7 +38,7 @@ COMMONEST = [
     ("stack deploy stack.yml shop", 'Did you mean "swarmlet stack deploy -c stack.yml shop"?'),
     ("stack deploy -f stack.yml shop", 'Did you mean "--compose-file"?'),
     ("stack deploy stack.yml", 'Did you mean "swarmlet stack deploy -c stack.yml STACK"?'),
-    ("images", "Instead: swarmlet image ls"),
+    ("push app", "Instead: swarmlet image push IMAGE"),
 ]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import os
 import socket
 import threading
 from datetime import UTC, datetime
@@ -114,7 +115,11 @@ async def test_provider_that_hangs_is_ended_and_costs_all_waiting_names_one_time
 
     assert all(str(error).endswith("no response within 2 s") for error in errors)
     assert len(requests) == 1
-    assert not [each for each in psutil.Process().children() if "lexicon_call" in " ".join(each.cmdline())]
+    # Children of other tests may be zombies, or end meanwhile.
+    children = (
+        each.info for each in psutil.process_iter(["ppid", "cmdline"]) if each.info["ppid"] == os.getpid()
+    )
+    assert not [each for each in children if "lexicon_call" in " ".join(each["cmdline"] or ())]
 
 
 def test_credentials_are_taken_out_of_errors_in_every_form():
