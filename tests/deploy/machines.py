@@ -93,6 +93,16 @@ class Machines:
         assert done.returncode == 0, f"{name}: {' '.join(command)}: {done.stdout!r} {done.stderr!r}"
         return done.stdout.decode()
 
+    def copy(self, source: Path, name: str, directory: str) -> None:
+        """Copies a file or directory of this machine into a directory there."""
+        archive = subprocess.check_output(["tar", "-cC", source.parent, source.name])
+        self.run(name, "sh", "-ec", 'mkdir -p "$0"; tar -xC "$0"', directory, stdin=archive)
+
+    def destroy(self, name: str) -> None:
+        """Powers it off and erases its disk: its next boot is that of a new server."""
+        self.power_off([name])
+        shutil.rmtree(self.directory / name)
+
     def power_off(self, names: Sequence[str]) -> None:
         """As a power failure does."""
         hosts.power_off(frozenset(hosts.first_process(self._running[name].pid) for name in names))
