@@ -25,39 +25,44 @@ validation:
   anchors: warn
 nav:
   - Overview: index.md
-  - First steps: first-steps.md
-  - From a laptop: remote.md
-  - From a CI job: ci.md
-  - Concepts: concepts.md
-  - Services:
-      - Containers: containers.md
-      - Placement: placement.md
-      - Restarts: restarts.md
-      - Volumes: volumes.md
-      - Backups: backups.md
-      - Jobs: jobs.md
-      - Secrets and configs: secrets.md
-      - Compose projects: compose.md
-      - Stacks: stacks.md
-      - Deployments: deployments.md
-  - Network:
-      - Networks and ports: network.md
-      - Routes and HTTPS: routes.md
-      - Following a packet: packets.md
-  - Operations:
-      - Running a swarm: operations.md
-      - Dashboard: dashboard.md
-      - Upgrades: upgrades.md
-      - Metrics and alerts: metrics.md
-      - Ansible: ansible.md
-      - Failover lab (Vagrant): vagrant.md
-  - Docker Swarm:
-      - Compared: compared.md
-      - Migrating: migrate.md
-      - Flag by flag: parity.md
-      - Docker clients: clients.md
-  - More:
-      - Architecture: architecture.md
-      - Measurements: measured.md
-      - Security: security.md
-      - Contributing: contributing.md
+  - Tutorial:
+      - tutorial/first-steps.md
+      - tutorial/vagrant.md
+  - How-to:
+      - Deploy:
+          - how-to/compose.md
+          - how-to/stacks.md
+          - how-to/ci.md
+          - how-to/deployments.md
+          - how-to/secrets.md
+          - how-to/placement.md
+          - how-to/jobs.md
+      - Network:
+          - how-to/routes.md
+      - Data:
+          - how-to/volumes.md
+          - how-to/backups.md
+      - Servers:
+          - how-to/remote.md
+          - how-to/ansible.md
+          - how-to/upgrades.md
+          - how-to/operations.md
+      - Watch:
+          - how-to/dashboard.md
+      - From Docker Swarm:
+          - how-to/migrate.md
+          - how-to/clients.md
+  - Reference:
+      - reference/containers.md
+      - reference/restarts.md
+      - reference/network.md
+      - reference/metrics.md
+      - reference/compared.md
+      - reference/parity.md
+      - measured.md
+  - Explanation:
+      - explanation/concepts.md
+      - explanation/packets.md
+      - explanation/security.md
+      - architecture.md
+  - Contributing: contributing.md

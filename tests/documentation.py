@@ -25,7 +25,7 @@ from markdown_it import MarkdownIt
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(
     [
-        *ROOT.glob("docs/*.md"),
+        *ROOT.glob("docs/**/*.md"),
         ROOT / "README.md",
         ROOT / "CONTRIBUTING.md",
         ROOT / "SECURITY.md",
@@ -33,7 +33,7 @@ PAGES = sorted(
         ROOT / "vagrant" / "README.md",
     ]
 )
-ON_HOSTS = (ROOT / "docs" / "packets.md", ROOT / "docs" / "network.md")
+ON_HOSTS = (ROOT / "docs" / "explanation" / "packets.md", ROOT / "docs" / "reference" / "network.md")
 """Pages whose commands need hosts with engines, and show what is in their kernels, in the test's order."""
 
 _REMARK = re.compile(r"<!-- (not run|run first):\s+(.+?)\s*-->", re.DOTALL)

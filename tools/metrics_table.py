@@ -1,4 +1,4 @@
-"""The table of metrics in docs/metrics.md, from the catalogue: `python -m tools.metrics_table` writes it."""
+"""Writes the table in docs/reference/metrics.md from the catalogue: `python -m tools.metrics_table`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarmlet.node.metrics.catalogue import Metric, Scope, all_metrics
 
-DOCUMENT = Path(__file__).parents[1] / "docs" / "metrics.md"
+DOCUMENT = Path(__file__).parents[1] / "docs" / "reference" / "metrics.md"
 BEGIN, END = "<!-- python -m tools.metrics_table -->\n", "<!-- end -->\n"
 
 

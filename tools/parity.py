@@ -1,4 +1,4 @@
-"""What of Docker's swarm commands there is here: docs/parity.md, computed from the commands themselves.
+"""Lists Docker's swarm commands and flags in docs/reference/parity.md, computed from the commands here.
 
 `python -m tools.parity` writes the document. Only what Docker has, and why something is
 refused, is said here; whether a flag exists is asked of the command line, and which keys
@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from swarmlet.cli.root import cli
 
 ROOT = Path(__file__).parents[1]
-DOCUMENT = ROOT / "docs" / "parity.md"
+DOCUMENT = ROOT / "docs" / "reference" / "parity.md"
 
 # Of the client of Docker 28.
 FLAGS = {

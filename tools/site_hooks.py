@@ -18,17 +18,18 @@ from swarmlet.cli.commandtree import CommandInfo, command_infos
 
 ELSEWHERE = {
     "index.md": "README.md",
-    "ansible.md": "ansible/README.md",
+    "how-to/ansible.md": "ansible/README.md",
     "contributing.md": "CONTRIBUTING.md",
-    "security.md": "SECURITY.md",
-    "vagrant.md": "vagrant/README.md",
+    "explanation/security.md": "SECURITY.md",
+    "tutorial/vagrant.md": "vagrant/README.md",
 }
 """Page -> where its text is in the repository."""
 
 
 def on_config(config: MkDocsConfig) -> MkDocsConfig:
     assert config.nav is not None
-    config.nav.append({"Command line": [{path: _file(path)} for path in _by_page()]})
+    reference = next(section["Reference"] for section in config.nav if "Reference" in section)
+    reference.append({"Command line": [{path: _file(path)} for path in _by_page()]})
     return config
 
 
@@ -49,7 +50,8 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
     def lead(link: re.Match[str]) -> str:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(source), link[1]))
-        return f"]({pages.get(target, target.removeprefix('docs/'))}{link[2] or ''})"
+        on_site = pages.get(target, target.removeprefix("docs/"))
+        return f"]({posixpath.relpath(on_site, posixpath.dirname(page.file.src_uri) or '.')}{link[2] or ''})"
 
     return re.sub(r"\]\(([^)#:]+)(#[^)]*)?\)", lead, markdown)
 
@@ -63,7 +65,7 @@ def _by_page() -> dict[str, list[CommandInfo]]:
 
 
 def _file(path: str) -> str:
-    return f"{path.replace(' ', '-')}.md"
+    return f"reference/{path.replace(' ', '-')}.md"
 
 
 def _lines(command: CommandInfo) -> Iterator[str]:

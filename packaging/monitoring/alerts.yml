@@ -1,4 +1,4 @@
-# What an operator should be told of. What each means and what to do: docs/metrics.md.
+# What an operator should be told of. What each means and what to do: docs/reference/metrics.md.
 groups:
   - name: swarmlet
     rules:

@@ -1,4 +1,4 @@
-"""docs/first-steps.md: from a laptop and three new servers to a site with HTTPS that survives a loss.
+"""docs/tutorial/first-steps.md: from a laptop and three new servers to a site that survives a loss.
 
 The servers have another Debian and Python than the laptop, and no engine. The tests run in order.
 """

@@ -1,4 +1,4 @@
-"""docs/backups.md: a shop is backed up under load, loses all of its servers, and comes back by one command.
+"""docs/how-to/backups.md: a shop is backed up under load, loses all servers, and one command restores it.
 
 The new servers have other names and addresses. The tests run in order.
 """

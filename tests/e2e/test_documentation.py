@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(240)
 
 TIMEOUT_SECONDS = 200.0
 README = ROOT / "README.md"
-FIRST_STEPS = ROOT / "docs" / "first-steps.md"
+FIRST_STEPS = ROOT / "docs" / "tutorial" / "first-steps.md"
 FIRST_HOST = "192.0.2.11"
 """What that page calls the first host's address."""
 KINDS = ("Service", "Secret", "Config", "Network")
@@ -100,7 +100,7 @@ def tidy(shared_lab: Commands) -> Iterator[Commands]:
             shared_lab.until(partial(is_removed, kind, made), f"{kind} {made} removed")
 
 
-@pytest.mark.parametrize("page", RUN_IN_SHARED_LAB, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", RUN_IN_SHARED_LAB, ids=lambda page: f"{page.parent.name}/{page.stem}")
 def test_commands_of_a_page_work(page: Path, tidy: Commands, tmp_path: Path) -> None:
     read(script_of(page), tmp_path, {"SWARMLET_HOST": tidy.host})
 

@@ -30,7 +30,7 @@ $create --name exporter --network host exporter:1
 
 
 async def test_the_export_has_every_network_that_a_service_is_on(tmp_path: Path) -> None:
-    (export,) = (block for block in blocks(ROOT / "docs/migrate.md") if ">docker.json" in block.text)
+    (export,) = (block for block in blocks(ROOT / "docs/how-to/migrate.md") if ">docker.json" in block.text)
     try:
         async with fresh_swarm(managers=1) as swarm:
             environment = {**os.environ, "DOCKER_HOST": swarm.hosts[0].machine.engine_url}

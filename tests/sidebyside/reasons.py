@@ -1,6 +1,6 @@
 """Differences that stay, and why ours is what people want; and flags that are not tried.
 
-docs/compared.md has those that somebody who comes from Docker will meet.
+docs/reference/compared.md has those that somebody who comes from Docker will meet.
 """
 
 from __future__ import annotations

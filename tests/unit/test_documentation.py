@@ -42,6 +42,25 @@ def test_architecture_names_files_that_there_are() -> None:
     assert [name for name in named if not any((at / name).exists() for at in (ROOT, ROOT / "swarmlet"))] == []
 
 
+def test_pages_that_messages_and_comments_name_exist() -> None:
+    folders = ("swarmlet", "packaging", "ansible", "vagrant", "tools", "benchmarks", "tests")
+    files = [
+        file
+        for folder in folders
+        for suffix in ("py", "sh", "yml")
+        for file in (ROOT / folder).rglob(f"*.{suffix}")
+        if "node_modules" not in file.parts
+    ]
+    named = {
+        (str(file.relative_to(ROOT)), page)
+        for file in files
+        for page in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", file.read_text(errors="replace"))
+    }
+
+    assert named
+    assert [(file, page) for file, page in sorted(named) if not (ROOT / page).exists()] == []
+
+
 def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) -> None:
     site = tmp_path / "site"
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(site)]
@@ -49,7 +68,7 @@ def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) ->
     built = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
     assert (built.returncode, built.stdout + built.stderr) == (0, "")
-    assert "--sticky-volumes" in (site / "swarmlet-service" / "index.html").read_text()
+    assert "--sticky-volumes" in (site / "reference" / "swarmlet-service" / "index.html").read_text()
     loaded = re.compile(r'<(?:script|img|iframe)[^>]+src="https?:|<link[^>]+href="https?:')
     assert [page for page in site.rglob("*.html") if loaded.search(page.read_text())] == []
 

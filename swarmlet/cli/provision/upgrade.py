@@ -1,4 +1,4 @@
-"""Upgrades nodes to this version through ssh, one at a time, as docs/upgrades.md describes.
+"""Upgrades nodes to this version through ssh, one at a time, as docs/how-to/upgrades.md describes.
 
 A label on the node remembers its availability, so an interrupted run can be repeated, also by Ansible.
 """

@@ -1,6 +1,6 @@
 """Every metric of Swarmlet's own: its name, its meaning, and which daemons report it.
 
-Tests check `docs/metrics.md`, the dashboards and the alert rules against this table, and the table
+Tests check `docs/reference/metrics.md`, the dashboards and the alert rules against this table, and the table
 against what a real daemon serves.
 """
 
