@@ -40,7 +40,7 @@ from benchmarks.overlay_lab import (
 )
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 
 PORT = 7000
@@ -295,7 +295,7 @@ async def probing(lab: Lab, board: Board, directory: Path) -> AsyncIterator[Matr
 
         async def forget(client: NodeClient) -> None:
             request = pb.RemoveNetworkRequest(network_id=network_id)
-            await told(client.control.RemoveNetwork(request, timeout=CALL_TIMEOUT_SECONDS))
+            await result_or_raise(client.control.RemoveNetwork(request, timeout=CALL_TIMEOUT_SECONDS))
 
         await persistently(lab, forget)
 

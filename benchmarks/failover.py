@@ -30,7 +30,7 @@ from benchmarks.harness import Report, fresh_lab, run, service_spec, until
 from benchmarks.peers.swarm import PeerMissing, Refused, Swarm, fresh_swarm
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, SwarmletError
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 
 WRITES_PER_SERVICE = 25
@@ -104,21 +104,23 @@ class Writer:
 
     async def _create(self, spec: pb.ServiceSpec, operation: str) -> None:
         request = pb.CreateServiceRequest(operation_id=operation, spec=spec)
-        await told(self._clients[self._at].control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(
+            self._clients[self._at].control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS)
+        )
 
     async def _update(self, spec: pb.ServiceSpec, operation: str) -> None:
         control = self._clients[self._at].control
-        got = await told(
+        got = await result_or_raise(
             control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_TIMEOUT_SECONDS)
         )
         request = pb.UpdateServiceRequest(
             operation_id=operation, service_id=got.service.id, version=got.service.version.index, spec=spec
         )
         with contextlib.suppress(Conflict):
-            await told(control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
+            await result_or_raise(control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
             return
         # Somebody changed it between: only this writer does, so it was this very operation.
-        got = await told(
+        got = await result_or_raise(
             control.GetService(pb.GetServiceRequest(reference=spec.name), timeout=CALL_TIMEOUT_SECONDS)
         )
         if got.service.spec.labels["number"] != spec.labels["number"]:

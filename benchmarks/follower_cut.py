@@ -24,7 +24,7 @@ import structlog
 from benchmarks.harness import Report, fresh_lab, run
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.raft.state import RaftSettings
 
@@ -109,7 +109,7 @@ async def _write(lab: Lab, name: str, calls: Calls, stop: asyncio.Event) -> None
                 wait_for_ready=True,
             )
             try:
-                await told(call)
+                await result_or_raise(call)
             except SwarmletError as error:
                 calls.failures.append(f"{name}: {error.message}")
             else:
@@ -182,7 +182,7 @@ async def _put(lab: Lab, name: str, label: str, number: int) -> None:
     async with lab.connect(name) as client:
         spec = pb.ConfigSpec(name=word, data=b"x")
         request = pb.CreateConfigRequest(operation_id=word, spec=spec)
-        await told(client.control.CreateConfig(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(client.control.CreateConfig(request, timeout=CALL_TIMEOUT_SECONDS))
 
 
 async def _advance(lab: Lab, names: list[str], label: str, truth: Truth, stop: asyncio.Event) -> float:
@@ -203,7 +203,7 @@ async def _advance(lab: Lab, names: list[str], label: str, truth: Truth, stop: a
 
 async def _newest(client: NodeClient, label: str, *, timeout: float) -> int:
     request = pb.ListConfigsRequest(filters=[pb.Filter(key="name", values=[f"{label}-"])])
-    found = (await told(client.control.ListConfigs(request, timeout=timeout))).configs
+    found = (await result_or_raise(client.control.ListConfigs(request, timeout=timeout))).configs
     return max((int(config.spec.name.rpartition("-")[2]) for config in found), default=-1)
 
 

@@ -29,7 +29,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab import cluster, containers, example
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.engine.engine import EngineMissing, start_engine
@@ -281,7 +281,9 @@ async def create(lab: Lab, spec: pb.ServiceSpec) -> str:
     request = pb.CreateServiceRequest(operation_id=f"bench-{uuid4().hex}", spec=spec)
 
     async def call(client: NodeClient) -> str:
-        return (await told(client.control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS))).service_id
+        return (
+            await result_or_raise(client.control.CreateService(request, timeout=CALL_TIMEOUT_SECONDS))
+        ).service_id
 
     return await persistently(lab, call)
 
@@ -291,13 +293,15 @@ async def change(lab: Lab, service_id: str, edit: Callable[[pb.ServiceSpec], Non
     operation = f"bench-{uuid4().hex}"
 
     async def call(client: NodeClient) -> None:
-        got = await told(client.control.GetService(pb.GetServiceRequest(reference=service_id), timeout=5.0))
+        got = await result_or_raise(
+            client.control.GetService(pb.GetServiceRequest(reference=service_id), timeout=5.0)
+        )
         spec = got.service.spec
         edit(spec)
         request = pb.UpdateServiceRequest(
             operation_id=operation, service_id=service_id, version=got.service.version.index, spec=spec
         )
-        await told(client.control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(client.control.UpdateService(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 
@@ -306,7 +310,7 @@ async def remove(lab: Lab, service_id: str) -> None:
     request = pb.RemoveServiceRequest(operation_id=f"bench-{uuid4().hex}", service_id=service_id)
 
     async def call(client: NodeClient) -> None:
-        await told(client.control.RemoveService(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(client.control.RemoveService(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 

@@ -61,7 +61,7 @@ class Member(Manager):
                 state_dir=directory, socket=directory / "socket", listen_addr=address, raft=SETTINGS
             ),
             state=state,
-            vault=keystore,
+            keystore=keystore,
             just_locked=lambda: None,
             identity=lambda: identity,
             advertise_addr=address,

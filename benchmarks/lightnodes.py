@@ -91,7 +91,7 @@ class Node(asyncio.Protocol):
         """The manager knows of the hello."""
         self._begun: asyncio.Future[None] = self._loop.create_future()
         self._ended: asyncio.Future[None] = self._loop.create_future()
-        self._patience_seconds = manager_client.HANDSHAKE_SECONDS
+        self._timeout_seconds = manager_client.HANDSHAKE_SECONDS
         self._period_seconds = 0.0
         self._heard_at = 0.0
         self._beating: asyncio.TimerHandle | None = None
@@ -113,12 +113,12 @@ class Node(asyncio.Protocol):
         self._answered, self._begun, self._ended = (self._loop.create_future() for _ in range(3))
         if self._transport is None or self._transport.is_closing():
             self._address = self._address or self._rng.choice(self._addresses)
-            timeout_seconds, self._patience_seconds = self._patience_seconds, 2 * self._patience_seconds
+            timeout_seconds, self._timeout_seconds = self._timeout_seconds, 2 * self._timeout_seconds
             address, self._address = self._address, ""
             async with asyncio.timeout(timeout_seconds):
                 await self._dial(MANAGER_NAME, address, lambda: self)
             self._address = address
-            self._patience_seconds = manager_client.HANDSHAKE_SECONDS
+            self._timeout_seconds = manager_client.HANDSHAKE_SECONDS
         self._hello.hello.services_digest = self._services_digest
         self._hello.hello.nodes_digest = self._nodes_digest
         self._write(framed(self._hello.SerializeToString()))

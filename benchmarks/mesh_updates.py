@@ -35,7 +35,7 @@ from benchmarks.overlay_lab import (
 from benchmarks.rolling import PARALLELISM, REPLICAS, Rolling
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import Outcome, fetch
 
@@ -200,13 +200,13 @@ async def set_availability(lab: Lab, name: str, availability: pb.NodeAvailabilit
     node_id = lab.layout.node(name).node_id
 
     async def call(client: NodeClient) -> None:
-        got = await told(client.control.GetNode(pb.GetNodeRequest(reference=node_id), timeout=5.0))
+        got = await result_or_raise(client.control.GetNode(pb.GetNodeRequest(reference=node_id), timeout=5.0))
         spec = got.node.spec
         spec.availability = availability
         request = pb.UpdateNodeRequest(
             operation_id=operation, node_id=node_id, version=got.node.version.index, spec=spec
         )
-        await told(client.control.UpdateNode(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(client.control.UpdateNode(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 

@@ -19,7 +19,7 @@ from benchmarks.overlay_lab import IMAGE, overlay_lab
 from benchmarks.peers.swarm import Swarm, fresh_swarm
 from swarmlet.api import pb
 from swarmlet.lab import engines
-from swarmlet.lab.client import told
+from swarmlet.lab.client import result_or_raise
 from swarmlet.lab.cluster import Lab
 from tests.engine.engine import root_file_system
 
@@ -33,12 +33,12 @@ Times = tuple[float, float]
 async def of_swarmlet(heartbeat: int, rounds: int) -> list[Times]:
     async with overlay_lab(managers=3, workers=0) as lab, Board(lab) as board:
         async with lab.connect(await lab.leader()) as client:
-            cluster = (await told(client.control.GetCluster(pb.GetClusterRequest()))).cluster
+            cluster = (await result_or_raise(client.control.GetCluster(pb.GetClusterRequest()))).cluster
             cluster.spec.dispatcher.heartbeat_period_ns = heartbeat * 10**9
             request = pb.UpdateClusterRequest(
                 operation_id=uuid4().hex, version=cluster.version.index, spec=cluster.spec
             )
-            await told(client.control.UpdateCluster(request))
+            await result_or_raise(client.control.UpdateCluster(request))
         service_id = await create(lab, service_spec("sleepers", [IMAGE, *COMMAND], replicas=REPLICAS))
         await board.until(lambda: len(board.running(service_id)) == REPLICAS)
         return [await _kill_ours(lab, board, service_id) for _ in range(rounds)]

@@ -18,7 +18,7 @@ import docker
 
 from benchmarks.harness import fresh_lab, persistently
 from swarmlet.api import pb
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from tests.engine.engine import root_file_system
 
@@ -73,7 +73,9 @@ async def create_network(lab: Lab, name: str) -> str:
     )
 
     async def call(client: NodeClient) -> str:
-        return (await told(client.control.CreateNetwork(request, timeout=CALL_TIMEOUT_SECONDS))).network_id
+        return (
+            await result_or_raise(client.control.CreateNetwork(request, timeout=CALL_TIMEOUT_SECONDS))
+        ).network_id
 
     return await persistently(lab, call)
 

@@ -29,7 +29,7 @@ from benchmarks.harness import (
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA
 from swarmlet.lab import example
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator
 
@@ -43,7 +43,7 @@ Edit = Callable[[pb.CAConfig], None]
 
 async def get_cluster(lab: Lab) -> pb.Cluster:
     async def call(client: NodeClient) -> pb.Cluster:
-        return (await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=5.0))).cluster
+        return (await result_or_raise(client.control.GetCluster(pb.GetClusterRequest(), timeout=5.0))).cluster
 
     return await persistently(lab, call)
 
@@ -58,7 +58,7 @@ async def rotate(lab: Lab, edit: Edit) -> None:
     )
 
     async def call(client: NodeClient) -> None:
-        await told(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
+        await result_or_raise(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
 
     await persistently(lab, call)
 

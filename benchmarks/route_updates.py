@@ -23,7 +23,7 @@ from benchmarks.peers.swarm import fresh_swarm
 from benchmarks.rolling import REPLICAS, Rolling
 from swarmlet.api import pb
 from swarmlet.lab import engines, hosts, router_image
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.loadgen import Outcome
 from tests.engine.engine import root_file_system
 from tests.network import traefik
@@ -52,10 +52,12 @@ async def ours(options: argparse.Namespace) -> Mapping[str, Outcome]:
 
 
 async def use_lab_router(client: NodeClient) -> None:
-    got = await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=CALL_TIMEOUT_SECONDS))
+    got = await result_or_raise(
+        client.control.GetCluster(pb.GetClusterRequest(), timeout=CALL_TIMEOUT_SECONDS)
+    )
     got.cluster.spec.router.image = router_image.IMAGE
     request = pb.UpdateClusterRequest(version=got.cluster.version.index, spec=got.cluster.spec)
-    await told(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
+    await result_or_raise(client.control.UpdateCluster(request, timeout=CALL_TIMEOUT_SECONDS))
 
 
 async def dockers(options: argparse.Namespace) -> Mapping[str, Outcome]:

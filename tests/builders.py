@@ -207,7 +207,7 @@ def make_store(
     store = Store(now=now, rng=random.Random(seed), feature_level=feature_level)
     proposer = LocalProposer(store)
     store.attach(proposer)
-    store.pacer = AtOnce()
+    store.time_slicer = AtOnce()
     if objects:
         transaction = pb.Transaction(operation_id="builders")
         transaction.time.FromDatetime(now())

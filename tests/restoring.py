@@ -6,17 +6,17 @@ from collections.abc import Callable
 
 
 class Whole:
-    """Implements `raft.consensus.Restoring`: `take_up` is given all of it at the end."""
+    """Implements `raft.consensus.Restoring`: `install_state` is given all of it at the end."""
 
-    def __init__(self, take_up: Callable[[bytes], None]) -> None:
-        self._take_up = take_up
+    def __init__(self, install_state: Callable[[bytes], None]) -> None:
+        self._install = install_state
         self._data = b""
 
     def feed(self, data: bytes) -> None:
         self._data += data
 
     def finish(self) -> None:
-        self._take_up(self._data)
+        self._install(self._data)
 
     def free_some(self) -> bool:
         return False

@@ -35,7 +35,7 @@ from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.grpc_streams import raise_if_cancelled
 from swarmlet.util.backoff import Backoff
-from swarmlet.util.task_set import TaskSet, cancel, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, cancel, first_of, run_to_completion
 
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
@@ -136,7 +136,7 @@ class Agent:
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
         background = TaskSet()
-        background.begin(self._keep_remembered())
+        background.begin(self._save_tables())
         try:
             await self._start_worker()
             background.begin(self._history.run())
@@ -184,7 +184,7 @@ class Agent:
     async def report_down(self, reason: str) -> None:
         """Has the leader mark the node down, if it can be reached. Call it after `stop`. Raises NotFound."""
         self._readiness.reason = reason
-        await self._readiness.tell()
+        await self._readiness.report_reason()
 
     async def stop(self) -> None:
         """Ends `run`; tasks go on running and are adopted by the next agent."""
@@ -199,7 +199,7 @@ class Agent:
         """Why this node can run no tasks now; empty when it can."""
         return self._readiness.reason
 
-    def set_obstacle(self, reason: str) -> None:
+    def set_unavailable_reason(self, reason: str) -> None:
         """Sets why this node can run no tasks although its runtime may answer; empty: no such reason."""
         if reason != self._readiness.obstacle:
             self._readiness.obstacle = reason
@@ -231,7 +231,7 @@ class Agent:
                     await self._worker.start(description)
                     return
             except NotReady:
-                await self._readiness.tell()
+                await self._readiness.report_reason()
             except Exception as error:
                 log.error("cannot adopt this node's earlier tasks, trying again", error=str(error))
             await asyncio.sleep(RUNTIME_RETRY_SECONDS)
@@ -259,7 +259,7 @@ class Agent:
                     backoff.reset()
                     self.cut_off_since = asyncio.get_running_loop().time()
             if self._assigned is None and not redirected:
-                await self._take_up_remembered()
+                await self._apply_saved_table()
             if not redirected:
                 await asyncio.sleep(backoff.next_seconds() * self._rng.uniform(0.5, 1.0))
             was_redirected = redirected
@@ -269,7 +269,7 @@ class Agent:
         try:
             await self._describe()
         except NotReady:
-            await self._readiness.tell()
+            await self._readiness.report_reason()
             raise
         async with self._link.session() as session:
             hello = pb.Hello(
@@ -322,7 +322,7 @@ class Agent:
                         table = self._assigned = self._worker.apply(assignments)
                         self._worker.routers.take(assignments, self._reachability.update(table))
                         self._table_changed.set()
-                        confirming.begin(self._take_up(session, table, assignments.version))
+                        confirming.begin(self._apply_and_confirm(session, table, assignments.version))
                     case "confirmation":
                         self._reporter.confirmed(message.confirmation.sequence)
                     case "log_subscription":
@@ -339,7 +339,7 @@ class Agent:
             await examinations.close()
             await calls.close()
 
-    async def _keep_remembered(self) -> None:
+    async def _save_tables(self) -> None:
         """Saves new endpoint tables, and the last one also when it is cancelled."""
         tables = self._tables
         if tables is None:
@@ -359,9 +359,9 @@ class Agent:
         if table is None:
             return
         # To the end: it must not overtake the next daemon's first save.
-        await to_the_end(asyncio.to_thread(tables.save, table))
+        await run_to_completion(asyncio.to_thread(tables.save, table))
 
-    async def _take_up_remembered(self) -> None:
+    async def _apply_saved_table(self) -> None:
         """Without a manager, applies the endpoint table that an earlier daemon saved."""
         tables, self._tables_to_load = self._tables_to_load, None
         table = await asyncio.to_thread(tables.load) if tables is not None else None
@@ -380,7 +380,7 @@ class Agent:
         # The network repeats by itself what the kernel refuses.
         await self._apply_newest()
 
-    async def _take_up(self, session: LinkSession, table: EndpointTable, version: int) -> None:
+    async def _apply_and_confirm(self, session: LinkSession, table: EndpointTable, version: int) -> None:
         """Applies a table, if need be in several attempts, and then confirms its version to the manager.
 
         Gives up when there is a newer one, whose confirmation covers both.

@@ -7,7 +7,7 @@ from swarmlet.api import pb
 from swarmlet.api.backups import frames
 from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime.base import Execution, TaskFailed
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 ERROR_BYTES_MAX = 300
 
@@ -22,7 +22,7 @@ async def pipe_dump(worker: Worker, source: pb.ExecCall, restic: Execution) -> N
         try:
             await restic.write(await _copy(command, restic))
         finally:
-            await to_the_end(command.close())
+            await run_to_completion(command.close())
     except (SwarmletError, TaskFailed) as error:
         await restic.write(frames.failure(f"the backup command could not run: {error}"))
 

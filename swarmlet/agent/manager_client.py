@@ -26,8 +26,8 @@ from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.ca.root import MANAGER_NAME
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
-from swarmlet.transport.dialer import CONNECT_SECONDS, speaks
-from swarmlet.transport.grpc_streams import CallStatus, beside, sending
+from swarmlet.transport.dialer import CONNECT_SECONDS, has_negotiated
+from swarmlet.transport.grpc_streams import CallStatus, in_background, sending
 from swarmlet.util.task_set import TaskSet, cancel
 
 _Connection = GrpcSession | StreamSession
@@ -142,7 +142,7 @@ class ManagerClient:
             async for message in call:
                 await take(message)
 
-        async with sending(call, responses), beside(call, listen()):
+        async with sending(call, responses), in_background(call, listen()):
             await _until_ended(call)
 
     def _dispatcher(self) -> Any:
@@ -264,7 +264,7 @@ class ManagerClient:
                 raise Unavailable(f"the manager at {address} does not answer") from error
             log.debug("using gRPC for the session", address=address, reason=str(error))
             return None
-        if speaks(transport, AGENT_PROTOCOL):
+        if has_negotiated(transport, AGENT_PROTOCOL):
             return session
         session.abort()
         return None

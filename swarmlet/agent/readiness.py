@@ -79,7 +79,7 @@ class Readiness:
         self.reason, self._reported, self._away_since = "", "", None
         return description
 
-    async def tell(self) -> None:
+    async def report_reason(self) -> None:
         """Tells the managers the reason. Raises NotFound if this node is not part of the swarm."""
         now = asyncio.get_running_loop().time()
         if self.reason == self._reported and now - self._reported_at < REPORT_AGAIN_SECONDS:

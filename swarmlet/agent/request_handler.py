@@ -76,7 +76,7 @@ class RequestHandler:
             if work.execution is not None and message.HasField("pipe_from"):
                 await pipe_dump(self._worker, message.pipe_from, work.execution)
             elif work.execution is not None:
-                await _give(work.execution, message)
+                await _forward_input(work.execution, message)
             elif work.is_transfer:
                 await work.inputs.put(message)
 
@@ -91,9 +91,9 @@ class RequestHandler:
                 work.one_off.desire(pb.TASK_STATE_SHUTDOWN)
             # To the end: this task may be cancelled twice, by the broken stream and by the manager.
             if work.execution is not None:
-                await self._closing.see_through(work.execution.close())
+                await self._closing.run_shielded(work.execution.close())
             elif work.is_transfer:
-                await self._closing.see_through(responses.aclose())
+                await self._closing.run_shielded(responses.aclose())
 
     async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
         try:
@@ -185,7 +185,7 @@ async def _start(work: _Work, machine: TaskMachine) -> Execution:
     return work.execution
 
 
-async def _give(execution: Execution, message: pb.ExecInput) -> None:
+async def _forward_input(execution: Execution, message: pb.ExecInput) -> None:
     match message.WhichOneof("input"):
         case "stdin":
             await execution.write(message.stdin)

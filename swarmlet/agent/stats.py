@@ -31,7 +31,7 @@ async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[li
     """Yields the usage of the requested tasks that run here, after 1 s; with follow, every second."""
     before: dict[str, _Seen] = {}
     while True:
-        found = await look_at([m for m in worker.machines() if _is_requested(m.task, requested)])
+        found = await measure_tasks([m for m in worker.machines() if _is_requested(m.task, requested)])
         if before or not found:
             yield [_stats(task, look, before.get(task_id)) for task_id, (task, look) in found.items()]
             if not requested.follow:
@@ -42,7 +42,7 @@ async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[li
 
 async def usages(worker: Worker) -> list[tuple[pb.Task, Usage]]:
     """All tasks that run here, with what each has used so far."""
-    found = await look_at(worker.machines())
+    found = await measure_tasks(worker.machines())
     return [(task, usage) for task, (_, usage) in found.values()]
 
 
@@ -79,7 +79,9 @@ class UsageMeter:
                 for m in self._worker.machines()
                 if m.task.service_id in self._service_ids and not m.task.one_off
             ]
-            found = await look_at([m for m in scaled if m.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX])
+            found = await measure_tasks(
+                [m for m in scaled if m.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX]
+            )
             self._before = {task_id: look for task_id, (_, look) in found.items()}
             if before or found:
                 used = {i: _cpus_used(before[i], look) for i, look in self._before.items() if i in before}
@@ -94,7 +96,7 @@ def _is_requested(task: pb.Task, requested: pb.StatsCall) -> bool:
     return task.service_id in requested.service_ids or task.id in requested.task_ids
 
 
-async def look_at(machines: Sequence[TaskMachine]) -> dict[str, tuple[pb.Task, _Seen]]:
+async def measure_tasks(machines: Sequence[TaskMachine]) -> dict[str, tuple[pb.Task, _Seen]]:
     """By task id; without those that do not run, or cannot be measured."""
     seen = await asyncio.gather(*map(_poll, machines))
     return {m.task.id: (m.task, look) for m, look in zip(machines, seen, strict=True) if look}

@@ -41,7 +41,7 @@ class StreamSession(Connection):
         self._messages = asyncio.Queue()
         self._has_ended = False
         self._error = _lost()
-        self._go_on_reading()
+        self._resume_reading()
 
     # ---- link.LinkSession
 
@@ -54,7 +54,7 @@ class StreamSession(Connection):
     async def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]:
         while (message := await self._messages.get()) is not None:
             if self._messages.empty():
-                self._go_on_reading()
+                self._resume_reading()
             if message.HasField("session"):
                 self._learn(message.session)
             yield message
@@ -95,7 +95,7 @@ class StreamSession(Connection):
         if not isinstance(reason, NotLeader):
             self.abort()
 
-    def _go_on_reading(self) -> None:
+    def _resume_reading(self) -> None:
         if self._is_paused:
             self._is_paused = False
             self._transport.resume_reading()

@@ -100,7 +100,7 @@ class TaskMachine:
         """Sets the desired state; a lower one than before is ignored."""
         if desired > self.desired:
             self.desired = desired
-            _pulse(self._desired_changed)
+            _notify_waiters(self._desired_changed)
 
     def lost(self) -> None:
         """Ends the task as FAILED: it was started and is gone from this node, and must not run twice."""
@@ -124,21 +124,21 @@ class TaskMachine:
         if not self.has_ended:
             await self._shut_down()
         await self._network.withdraw(self.task.id)
-        await insist("release the resources of", self.task.id, self.controller.release)
+        await retry_until_done("release the resources of", self.task.id, self.controller.release)
         # A container that ended by itself may have been started again by hand.
-        await insist("confirm the end of", self.task.id, self.controller.terminate)
+        await retry_until_done("confirm the end of", self.task.id, self.controller.terminate)
         self._is_still.set()
 
     async def remove(self) -> None:
         """Removes everything that is left of the task; tries until it works."""
         await self._network.withdraw(self.task.id)
-        await insist("remove", self.task.id, self.controller.remove)
+        await retry_until_done("remove", self.task.id, self.controller.remove)
 
     # ---- starting
 
     async def _live(self) -> None:
         try:
-            await self._rise()
+            await self._advance_to_running()
         except TaskRejected as error:
             self._end(pb.TASK_STATE_REJECTED, str(error))
         except TaskFailed as error:
@@ -148,7 +148,7 @@ class TaskMachine:
             log.exception("runtime failed", task=self.task.id)
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
 
-    async def _rise(self) -> None:
+    async def _advance_to_running(self) -> None:
         self._enter(pb.TASK_STATE_ACCEPTED, "accepted")
         self._enter(pb.TASK_STATE_PREPARING, "preparing")
         await self.controller.prepare()
@@ -157,7 +157,7 @@ class TaskMachine:
             await self._desired_changed.wait()
         if self.task.one_off == pb.ONE_OFF_RUN:
             await self._has_client.wait()
-        await self._after_those_that_stop()
+        await self._wait_for_predecessors()
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with self._running(self.task, self.controller):
             self._has_run = True
@@ -213,7 +213,7 @@ class TaskMachine:
         if self.status.state == pb.TASK_STATE_RUNNING:
             self._report_closed(pb.ClosedPorts())
 
-    async def _after_those_that_stop(self) -> None:
+    async def _wait_for_predecessors(self) -> None:
         """Waits for earlier tasks of the slot, however long they take: two must not run at once by accident.
 
         Managers wait for them too, but not for ever, nor if the service was removed and created again.
@@ -244,7 +244,7 @@ class TaskMachine:
             await self.controller.shutdown()
         except Exception as error:
             log.warning("task did not stop as told, killing it", task=self.task.id, error=str(error))
-            await insist("kill", self.task.id, self.controller.terminate)
+            await retry_until_done("kill", self.task.id, self.controller.terminate)
 
     # ---- reporting
 
@@ -321,10 +321,10 @@ class TaskMachine:
     def _publish(self, status: pb.TaskStatus) -> None:
         self.status = status
         self._changed(self)
-        _pulse(self._status_changed)
+        _notify_waiters(self._status_changed)
 
 
-async def insist(what: str, task_id: str, act: Callable[[], Awaitable[None]]) -> None:
+async def retry_until_done(what: str, task_id: str, act: Callable[[], Awaitable[None]]) -> None:
     """Tries until it works: a task that may still be there must not be reported as gone."""
     delay_seconds = RETRY_SECONDS
     while True:
@@ -337,7 +337,7 @@ async def insist(what: str, task_id: str, act: Callable[[], Awaitable[None]]) ->
         delay_seconds = min(2 * delay_seconds, RETRY_SECONDS_MAX)
 
 
-def _pulse(event: asyncio.Event) -> None:
+def _notify_waiters(event: asyncio.Event) -> None:
     """Wakes the current waiters; each checks again what it waits for."""
     event.set()
     event.clear()

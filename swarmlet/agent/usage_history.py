@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmlet.agent.router.traffic import Totals, TrafficMeter
-from swarmlet.agent.stats import TASKS_MAX, look_at
+from swarmlet.agent.stats import TASKS_MAX, measure_tasks
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS, USAGE_STEP_SECONDS
@@ -105,7 +105,7 @@ class UsageHistory:
         before, self._cpu_seconds = self._cpu_seconds, dict.fromkeys(m.task.id for m in machines)
         used: defaultdict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
         for start in range(0, len(machines), _AT_ONCE):
-            for task, (_, usage) in (await look_at(machines[start : start + _AT_ONCE])).values():
+            for task, (_, usage) in (await measure_tasks(machines[start : start + _AT_ONCE])).values():
                 # All that a new task has used falls into this sample.
                 earlier = before.get(task.id, 0.0)
                 self._cpu_seconds[task.id] = usage.cpu_seconds

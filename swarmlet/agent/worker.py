@@ -18,7 +18,7 @@ import structlog
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.router.routers import Routers
 from swarmlet.agent.task_store import TaskStore
-from swarmlet.agent.taskmachine import TaskMachine, insist
+from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.port_targets import with_ipv6_addresses
@@ -228,10 +228,10 @@ class Worker:
             if other is not machine
             and other.is_stopping
             and (_slot_of(other.task) == slot or _is_second_writer(machine.task, other.task))
-            and not self._may_be_beside(machine, other)
+            and not self._may_overlap(machine, other)
         ]
 
-    def _may_be_beside(self, machine: TaskMachine, other: TaskMachine) -> bool:
+    def _may_overlap(self, machine: TaskMachine, other: TaskMachine) -> bool:
         """Whether the task may start before the other one of its slot has stopped.
 
         Only if managers know that the other one is still stopping, as they have then let this one start, and
@@ -300,7 +300,7 @@ class Worker:
 
     async def _remove_orphan(self, task_id: str) -> None:
         remove = functools.partial(self._runtime.remove_leftover, task_id)
-        await insist("remove what is left of", task_id, remove)
+        await retry_until_done("remove what is left of", task_id, remove)
         self._orphans.discard(task_id)
         log.info("removed what was left of a task", task=task_id)
 

@@ -17,7 +17,7 @@ def restart_grace_seconds(node: pb.Node) -> float:
     return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_TIMEOUT_SECONDS)
 
 
-def departure_in_words(node: pb.Node) -> str:
+def describe_departure(node: pb.Node) -> str:
     """Empty unless the node is Ready and has announced something."""
     if node.status.state != pb.NODE_STATE_READY:
         return ""

@@ -5,7 +5,7 @@ begins one, the leader's controller takes the steps, and the dispatcher tells no
 trust and which one should have signed their certificate:
 
 1. begin: nodes trust both roots; the old one still signs.
-2. let_sign, when every node trusts both: the new one signs, and its certificates come
+2. enable_signing, when every node trusts both: the new one signs, and its certificates come
    with the cross-signed root, so that peers that trust only the old root accept them too:
    a joiner with the token of the old root, or a node that missed the first step.
 3. finish, when the new root has signed every node's certificate: the old one is dropped.
@@ -67,7 +67,7 @@ def begin(cluster: pb.Cluster, root: RootCA, join_tokens: pb.JoinTokens) -> None
     _name_issuer(cluster, root.certificate_pem)
 
 
-def take_back(cluster: pb.Cluster) -> None:
+def cancel_rotation(cluster: pb.Cluster) -> None:
     """Keeps the present root. Nodes that already have a certificate from the next one get a new one."""
     cluster.root_ca.ClearField("rotation")
     cluster.root_rotation_in_progress = False
@@ -75,7 +75,7 @@ def take_back(cluster: pb.Cluster) -> None:
     _name_issuer(cluster, cluster.root_ca.certificate_pem)
 
 
-def let_sign(cluster: pb.Cluster) -> None:
+def enable_signing(cluster: pb.Cluster) -> None:
     cluster.root_ca.rotation.signs = True
 
 
@@ -86,7 +86,7 @@ def finish(cluster: pb.Cluster) -> None:
     cluster.root_ca.certificate_pem = rotation.certificate_pem
     cluster.root_ca.private_key_pem = rotation.private_key_pem
     cluster.join_tokens.CopyFrom(rotation.join_tokens)
-    take_back(cluster)
+    cancel_rotation(cluster)
 
 
 def tls_info(root_pem: bytes) -> pb.TLSInfo:

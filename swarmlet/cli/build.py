@@ -130,5 +130,5 @@ def _use_built(service: pb.ServiceSpec, specs: Mapping[str, pb.PushedImageSpec])
     if (spec := specs.get(with_tag(service.labels[IMAGE_LABEL]))) is None:
         return False
     # The label stays, so that a deployment without a build keeps this image.
-    pinned_push(spec).put_into(service.task_template)
+    pinned_push(spec).apply_to(service.task_template)
     return True

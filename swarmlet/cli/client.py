@@ -278,10 +278,10 @@ class Client:
                 if is_write and error.code() is StatusCode.DEADLINE_EXCEEDED:
                     # This attempt may have made the change, even if a later one did not.
                     unknown = error
-                if self.is_hopeless(error) or not attempts.pause():
+                if self.is_permanent(error) or not attempts.pause():
                     raise self.explain(unknown or error) from None
 
-    def is_hopeless(self, error: CallFailed) -> bool:
+    def is_permanent(self, error: CallFailed) -> bool:
         """Whether a majority or the daemon is gone, which lasts, and the user did not ask to wait for it."""
         trailers: Any = error.trailing_metadata() or ()
         is_lost = any(key == MAJORITY_LOST_TRAILER for key, _ in trailers)
@@ -345,7 +345,7 @@ class Stream:
                 if time.monotonic() - requested_at > ATTEMPT_TIMEOUT_SECONDS:
                     # There was a leader until now, but no news.
                     attempts = _Attempts(self._client.timeout_seconds)
-                is_lost = error.code() is StatusCode.UNAVAILABLE and not self._client.is_hopeless(error)
+                is_lost = error.code() is StatusCode.UNAVAILABLE and not self._client.is_permanent(error)
                 if not is_lost or not self._may_repeat() or not attempts.pause():
                     reason = self._client.explain(error)
                     if has_begun and isinstance(reason, CannotConnect):

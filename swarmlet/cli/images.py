@@ -81,7 +81,7 @@ def put_images(
     warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept))
     warn(dict.fromkeys(each.warning for each in requested if each.warning))
     for spec in specs:
-        (kept.get(spec.name) or lookups[spec.name].found).put_into(spec.task_template)
+        (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
 
 
@@ -119,8 +119,8 @@ def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: b
     pinned = pin_all({each.image: each.login for each in lookups})
     for lookup in lookups:
         lookup.found = pinned[lookup.image]
-    _retry_with_stored_logins(client, [each for each in lookups if each.found.is_turned_down])
-    _retry_with_own_logins([each for each in lookups if each.found.is_turned_down and not each.login])
+    _retry_with_stored_logins(client, [each for each in lookups if each.found.may_need_login])
+    _retry_with_own_logins([each for each in lookups if each.found.may_need_login and not each.login])
 
 
 def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:

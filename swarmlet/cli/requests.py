@@ -27,11 +27,11 @@ def warn(warnings: Iterable[str], prefix: str = "") -> None:
 def print_each(references: Iterable[str], act: Callable[[str], object]) -> None:
     """Like `for_each`, and prints every item for which `act` succeeds."""
 
-    def act_and_tell(reference: str) -> None:
+    def act_and_print(reference: str) -> None:
         act(reference)
         click.echo(reference)
 
-    for_each(references, act_and_tell)
+    for_each(references, act_and_print)
 
 
 def kind_of(thing: Message | type[Message]) -> str:

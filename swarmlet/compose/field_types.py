@@ -462,7 +462,7 @@ class Record(FieldType):
     def _unknown(self, key: str, item: Any, place: Location) -> ComposeError:
         """In the words of Docker's client, and with what was probably meant."""
         reason = f"Additional property {key} is not allowed"
-        odd, meant = odd_character(key), self._meant(key, place)
+        odd, meant = odd_character(key), self._suggested_path(key, place)
         if odd:
             reason += f": it has the character {odd}"
         elif not place.path and isinstance(item, dict) and item.keys() & {"image", "build"}:
@@ -473,9 +473,9 @@ class Record(FieldType):
         text = f"{dotted(place.path) or '(root)'} {reason}"
         return place.document.error((*place.path, key), text, reason=reason, about=meant)
 
-    def _meant(self, key: str, place: Location) -> KeyPath:
+    def _suggested_path(self, key: str, place: Location) -> KeyPath:
         """The path that was probably meant: of the same key further in or out, or of a similar one here."""
-        if inside := self._way_to(key):
+        if inside := self._path_to(key):
             return *place.path, *inside
         for path, record in reversed(place.records):
             if key in record.fields:
@@ -483,10 +483,10 @@ class Record(FieldType):
         name = nearest(key, (*self.fields, *self.unused))
         return (*place.path, name) if name else ()
 
-    def _way_to(self, key: str) -> KeyPath:
+    def _path_to(self, key: str) -> KeyPath:
         if key in self.fields:
             return (key,)
-        ways = ((name, kind._way_to(key)) for name, kind in self.fields.items() if isinstance(kind, Record))
+        ways = ((name, kind._path_to(key)) for name, kind in self.fields.items() if isinstance(kind, Record))
         return next(((name, *way) for name, way in ways if way), ())
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:

@@ -237,7 +237,7 @@ class Reader:
             }
         for number, include in enumerate(includes):
             try:
-                self._take_up(content, without(self._included(file, include), replaced))
+                self._merge_included(content, without(self._included(file, include), replaced))
             except ComposeError as error:
                 self.findings.add(file.document.error(("include", number), str(error)))
         return content
@@ -264,7 +264,7 @@ class Reader:
         self.variables.missing.update(reader.variables.missing)
         return content
 
-    def _take_up(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
+    def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
         """Adds included objects. Raises ComposeError if `content` has a different one of the same name."""
         for section in included.keys() & set(_INCLUDED):
             own = content.get(section, {})

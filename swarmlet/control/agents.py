@@ -76,7 +76,7 @@ async def request_all(
             if not await agents.connected(node_id, is_patient=True):
                 return
 
-    async def ask_everybody() -> None:
+    async def request_from_all() -> None:
         calls = {node_id: asyncio.create_task(send_request(node_id)) for node_id in node_ids}
         try:
             while running := [call for call in calls.values() if not call.done()]:
@@ -89,7 +89,7 @@ async def request_all(
             await cancel(*calls.values())
         await coming.put(None)
 
-    asking = asyncio.create_task(ask_everybody())
+    asking = asyncio.create_task(request_from_all())
     try:
         while (response := await coming.get()) is not None:
             yield response

@@ -95,7 +95,7 @@ class AuthoredControl(ControlInterface):
 
     async def _stream(self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R, None]:
         call = _Call(operation, self._author)
-        if operation.handling is Handling.CONVERSE:
+        if operation.handling is Handling.DUPLEX:
             request = _noting_first(call, request)
         else:
             call.request = request

@@ -89,8 +89,8 @@ class ControlBase(ControlInterface):
         return copy
 
     async def _add_all(self, shown: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
-        """Adds prepared copies, `in_turns`."""
-        async for value in in_turns(values):
+        """Adds prepared copies, `cooperatively`."""
+        async for value in cooperatively(values):
             copy = shown.add()
             copy.CopyFrom(value)
             self._prepare(copy)
@@ -156,7 +156,7 @@ class ControlBase(ControlInterface):
         return pb.REACHABILITY_UNREACHABLE if lost else pb.REACHABILITY_REACHABLE
 
 
-async def in_turns(values: Sequence[V]) -> AsyncIterator[V]:
+async def cooperatively(values: Sequence[V]) -> AsyncIterator[V]:
     """Yields the values, pausing now and then for the event loop.
 
     Stored objects never change, so a list taken from the view stays consistent.

@@ -23,8 +23,8 @@ from swarmlet.ca import tokens
 from swarmlet.ca.root import CERT_EXPIRY_MIN, NODE_LIFETIME, RootCA
 from swarmlet.ca.rotation import tls_info
 from swarmlet.control.resources.clusters import (
+    require_cluster,
     set_unlock_key,
-    the_cluster,
     validate_cluster_spec,
 )
 from swarmlet.raft.state import ELECTION_TICKS, RaftSettings
@@ -85,10 +85,10 @@ async def write_initial_cluster(
             transaction.create(node)
 
     await store.update(write)
-    return the_cluster(store.view)
+    return require_cluster(store.view)
 
 
-def alone_transaction(
+def single_manager_transaction(
     view: Tables, *, node_id: str, address: str, hostname: str, now: datetime, rng: random.Random
 ) -> pb.Transaction:
     """Makes `node_id` the only manager, creating its node if it is missing; all others become workers.

@@ -19,7 +19,7 @@ from swarmlet.ca import rotation, tokens
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
 from swarmlet.control.bootstrap import inherit_labels, new_node
 from swarmlet.control.leader_only import not_leader
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.raft.consensus import Consensus
 from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.authorization import Peer
@@ -47,7 +47,7 @@ class CertificateAuthority:
         """
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
-        cluster = the_cluster(self.store.view)
+        cluster = require_cluster(self.store.view)
         role = tokens.role_for(request.token, cluster.join_tokens)
         if role is None:
             raise Unauthenticated(
@@ -72,7 +72,7 @@ class CertificateAuthority:
         await self._add(node)
         # Now that the node exists, no root rotation ends without it: the root that signs now stays
         # trusted until the node has heard of the next one.
-        cluster = the_cluster(self.store.view)
+        cluster = require_cluster(self.store.view)
         return pb.IssueCertificateResponse(
             node_id=node_id,
             role=role,
@@ -93,7 +93,7 @@ class CertificateAuthority:
         """
         # A leader that was replaced without noticing might sign with a root that was replaced too.
         await self.consensus.barrier()
-        cluster = the_cluster(self.store.view)
+        cluster = require_cluster(self.store.view)
         node = self.store.view.nodes.get(peer.node_id)
         if node is None or peer.cluster_id != cluster.id:
             raise PermissionDenied(f"node {peer.node_id} was removed from the swarm")

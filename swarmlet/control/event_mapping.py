@@ -46,10 +46,10 @@ def without_data(change: Change) -> Change:
     """The change without the data of secrets, configs and certificates, which must not stay in memory."""
     if not isinstance(change.current, (pb.Secret, pb.Config, pb.Certificate)):
         return change
-    return replace(change, old=_nameplate(change.old), new=_nameplate(change.new))
+    return replace(change, old=_metadata_only(change.old), new=_metadata_only(change.new))
 
 
-def _nameplate(value: StoredObject | None) -> StoredObject | None:
+def _metadata_only(value: StoredObject | None) -> StoredObject | None:
     if not isinstance(value, (pb.Secret, pb.Config, pb.Certificate)):
         return None
     plate = type(value)(id=value.id)

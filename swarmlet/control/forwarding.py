@@ -25,7 +25,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.api.wire import AUTHOR_METADATA
-from swarmlet.control.grpc import ConnectionLost, call, converse, stream
+from swarmlet.control.grpc import ConnectionLost, call, duplex, stream
 from swarmlet.control.interface import (
     A,
     C,
@@ -91,16 +91,16 @@ class ForwardingControl(ControlInterface):
             Handling.FOLLOW: self._follow,
             Handling.WRITE: self._write,
             Handling.COLLECT: self._collect,
-            Handling.CONVERSE: self._converse,
+            Handling.DUPLEX: self._stream_duplex,
         }
         return functools.partial(handlers[operation.handling], operation)
 
     async def _read(self, operation: Unary[Q, R], request: Q) -> R:
-        await self.be_current()
+        await self.read_barrier()
         return await operation.of(self.control)(request)
 
     async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
-        await self.be_current()
+        await self.read_barrier()
         async with aclosing(operation.of(self.control)(request)) as responses:
             async for response in responses:
                 yield response
@@ -146,7 +146,7 @@ class ForwardingControl(ControlInterface):
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
 
-    async def _converse(
+    async def _stream_duplex(
         self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
     ) -> AsyncGenerator[R, None]:
         """Asks one leader, once: a command that was started must not be started again by another one."""
@@ -160,7 +160,7 @@ class ForwardingControl(ControlInterface):
             if self.consensus.is_leader:
                 outputs = self._own(operation)(requests)
             else:
-                outputs = converse(self._remote(leader, operation), requests)
+                outputs = duplex(self._remote(leader, operation), requests)
             async with aclosing(outputs):
                 async for output in outputs:
                     yield output
@@ -191,7 +191,7 @@ class ForwardingControl(ControlInterface):
     def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + min(DEADLINE_SECONDS, self.options.timeout_seconds)
 
-    async def be_current(self) -> None:
+    async def read_barrier(self) -> None:
         """Returns once the state here is at least as new as the moment of the call."""
         if self.options.may_be_stale:
             return

@@ -86,7 +86,7 @@ async def pin_image(node: Node, task: pb.TaskSpec, current: pb.Service | None = 
         pinned = await asyncio.to_thread(pin, container.image, container.pull_auth)
     if error := outdated_error(pinned, current):
         raise FailedPrecondition(error)
-    pinned.put_into(task)
+    pinned.apply_to(task)
     return warnings_of([pinned])
 
 

@@ -86,7 +86,7 @@ async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, 
             responses.cancel()
 
 
-async def converse(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
+async def duplex(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
     """Like `stream`, for a method that takes further requests while it answers."""
     call = method()
     end = CallStatus(call)
@@ -128,12 +128,12 @@ async def forwarded_author(context: _Context) -> pb.Author | None:
     return pb.Author.FromString(encoded) if isinstance(encoded, bytes) else None
 
 
-async def _nobody(_: object) -> None:
+async def _no_author(_: object) -> None:
     return None
 
 
 def add_control_to_server(
-    control: ControlSource, server: grpc.aio.Server, identify: Identify = _nobody
+    control: ControlSource, server: grpc.aio.Server, identify: Identify = _no_author
 ) -> None:
     """Registers `control` as the service that answers on `server`."""
     servicer = SimpleNamespace()

@@ -42,7 +42,7 @@ class Handling(Enum):
     """By the leader, repeated with the same operation id until the outcome is known or time is up."""
     COLLECT = auto()
     """By the leader, which asks the nodes; repeated only if there was no response yet."""
-    CONVERSE = auto()
+    DUPLEX = auto()
     """By one leader, without repetition; the caller sends more requests meanwhile."""
 
 
@@ -86,7 +86,7 @@ class Operation(Generic[Q, A]):
         self.is_stream = handling not in (Handling.READ, Handling.WRITE)
         """Whether there are any number of responses."""
         self.collected = collected
-        self.is_change = is_change or handling in (Handling.WRITE, Handling.CONVERSE)
+        self.is_change = is_change or handling in (Handling.WRITE, Handling.DUPLEX)
         """Whether it is recorded in the audit log, and denied to viewers."""
 
     def __set_name__(self, owner: type[ControlInterface], name: str) -> None:
@@ -136,8 +136,8 @@ def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
     return Operation(Handling.COLLECT, request, response, collected=what, is_change=True)
 
 
-def _converse(request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
-    return Operation(Handling.CONVERSE, request, response)
+def _duplex(request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
+    return Operation(Handling.DUPLEX, request, response)
 
 
 class ControlInterface:
@@ -202,13 +202,13 @@ class ControlInterface:
     list_routes = _read(pb.ListRoutesRequest, pb.ListRoutesResponse)
 
     list_images = _read(pb.ListImagesRequest, pb.ListImagesResponse)
-    push_image = _converse(pb.PushImageRequest, pb.PushImageResponse)
+    push_image = _duplex(pb.PushImageRequest, pb.PushImageResponse)
 
     list_volumes = _read(pb.ListVolumesRequest, pb.ListVolumesResponse)
     claim_volume = _write(pb.ClaimVolumeRequest, pb.ClaimVolumeResponse)
     release_volume = _write(pb.ReleaseVolumeRequest, pb.ReleaseVolumeResponse)
     export_volume = _command(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
-    import_volume = _converse(pb.ImportVolumeRequest, pb.VolumeAnswer)
+    import_volume = _duplex(pb.ImportVolumeRequest, pb.VolumeAnswer)
     remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
     restore_volume = _command(pb.RestoreVolumeRequest, pb.RestoreVolumeResponse, what="restore's result")
     move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
@@ -229,8 +229,8 @@ class ControlInterface:
     get_access_token = _read(pb.GetAccessTokenRequest, pb.GetAccessTokenResponse)
     remove_access_token = _write(pb.RemoveAccessTokenRequest, pb.RemoveAccessTokenResponse)
 
-    exec = _converse(pb.ExecRequest, pb.ExecOutput)
-    run_task = _converse(pb.RunTaskRequest, pb.ExecOutput)
+    exec = _duplex(pb.ExecRequest, pb.ExecOutput)
+    run_task = _duplex(pb.RunTaskRequest, pb.ExecOutput)
     record_exec = _write(pb.RecordExecRequest, pb.RecordExecResponse)
     record_backup = _write(pb.RecordBackupRequest, pb.RecordBackupResponse)
     # `ForwardingControl` has a method of its own for this one.

@@ -23,7 +23,7 @@ _CREATURES = (
 _ATTEMPTS = 100
 
 
-def invent_name(rng: random.Random, is_taken: Callable[[str], bool]) -> str:
+def generate_name(rng: random.Random, is_taken: Callable[[str], bool]) -> str:
     """A free name such as `calm_heron`, with a number behind it when names become scarce."""
     name = ""
     for attempt in range(_ATTEMPTS):

@@ -20,7 +20,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import LOST, VolumeKey, volume_keys
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
@@ -55,7 +55,7 @@ def recovery_transaction(
             tx.update(changed)
     for node in view.nodes:
         tx.delete(pb.Node, node.id)
-    with tx.edit(the_cluster(view)) as cluster:
+    with tx.edit(require_cluster(view)) as cluster:
         _rewrite(cluster.spec.router.constraints, recovery)
         cluster.recovery.CopyFrom(recovery)
         cluster.spec.backup.repository = given.repository

@@ -64,12 +64,12 @@ async def act(request: web.Request) -> web.Response:
     action = ACTIONS.get(name)
     if action is None:
         raise InvalidArgument(f"unknown action {name!r}")
-    logger = log.bind(who=access.name, peer=request.remote, do=name, asked=_noted(body))
+    logger = log.bind(user=access.name, peer=request.remote, action=name, request=_noted(body))
     logger.info("the dashboard was used")
 
     warnings: Warnings = []
 
-    async def carry_out() -> None:
+    async def execute() -> None:
         try:
             # Some actions begin with a registry, which control does not see.
             require_operator(access)
@@ -78,7 +78,7 @@ async def act(request: web.Request) -> web.Response:
             logger.info("the dashboard's change was refused", reason=error.message)
             raise
 
-    await parts.at_work.see_through(carry_out())
+    await parts.at_work.run_shielded(execute())
     return web.json_response({"warnings": warnings})
 
 
@@ -154,7 +154,7 @@ async def _update(requested: ActionRequest) -> Warnings:
         container = spec.task_template.container_spec
         if image:
             pinned = PinnedImage(template.container_spec.image, tuple(template.placement.platforms))
-            pinned.put_into(spec.task_template)
+            pinned.apply_to(spec.task_template)
         replaced = {*changed, *removed}
         kept = [each for each in container.env if each.partition("=")[0] not in replaced]
         added = [f"{name}={value}" for name, value in changed.items()]

@@ -42,7 +42,7 @@ def make_application(
             web.post("/api/plan", stacks.preview),
             web.post(f"{WEBHOOKS}{{secret}}", webhooks.call),
             web.get("/api/stack/{name}", stacks.file),
-            web.get("/api/who", details.who),
+            web.get("/api/who", details.current_user),
             web.get("/api/here", _here),
             web.get("/api/tab", websocket.serve),
             web.get("/api/shell", shell.serve),

@@ -69,7 +69,7 @@ class Authenticator:
         raise Unauthenticated(REFUSED)
 
     async def leave(self, cookie: str) -> None:
-        if await self.who(cookie) is None:
+        if await self.authenticate(cookie) is None:
             # Only valid cookies take up memory.
             return
         self._sessions.pop(_digest(cookie), None)
@@ -77,7 +77,7 @@ class Authenticator:
 
     async def pass_on(self, cookie: str) -> str:
         """A pass that logs the cookie's user in at other managers; empty if none can be made."""
-        access, key, digest = await self.who(cookie), self._shared_key(), _digest(cookie)
+        access, key, digest = await self.authenticate(cookie), self._shared_key(), _digest(cookie)
         if access is None or not key:
             return ""
         entry = self._sessions.get(digest)
@@ -108,7 +108,7 @@ class Authenticator:
         now = time.time()
         self._ended = {known: ends for known, ends in self._ended.items() if ends > now} | {what: until}
 
-    async def who(self, cookie: str) -> pb.AccessToken | None:
+    async def authenticate(self, cookie: str) -> pb.AccessToken | None:
         """The permissions of the cookie's user; None if the cookie is not, or no longer, valid."""
         if not 0 < len(cookie) <= SECRET_LENGTH_MAX:
             return None

@@ -36,7 +36,7 @@ _SMALL_BYTES_MAX: Final = 16 * 1024
 """Larger objects may take too long to convert on the event loop."""
 
 
-async def who(request: web.Request) -> web.Response:
+async def current_user(request: web.Request) -> web.Response:
     """The user who is logged in, with permissions; null, without an error, if nobody is."""
     try:
         access = await access_of(request)

@@ -138,11 +138,11 @@ class Feed(SharedPoller):
 
     async def _poll(self) -> None:
         while True:
-            self._view_model.stand(await self._standing())
+            self._view_model.set_quorum_status(await self._quorum_status())
             self._changed.set()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _standing(self) -> Row:
+    async def _quorum_status(self) -> Row:
         info = self._node.info()
         since = round(time.time() - info.majority_lost_seconds, 1)
         self._lost_since = 0.0 if info.leader_id else self._lost_since or since

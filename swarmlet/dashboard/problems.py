@@ -147,7 +147,7 @@ def health_of(
     return health
 
 
-def is_update_to_blame(service: Row, health: Health, now: float) -> bool:
+def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     """Whether the last update probably caused the service's problem, so that a rollback would end it."""
     update = service["update"]
     if not service["tasksChanged"]:
@@ -167,7 +167,7 @@ def service_problem(
 ) -> Problem | None:
     """Returns the worst problem of a service that is no job."""
     name, update = service["name"], service["update"]
-    facts = {"undo": is_update_to_blame(service, health, now), "task": health.reason_task}
+    facts = {"undo": is_caused_by_update(service, health, now), "task": health.reason_task}
     left_on = [nodes[each] for each in health.left_on if each in nodes] if nodes and health.unplaced else []
     down = sorted(node["name"] for node in left_on if node["state"] == "down")
 

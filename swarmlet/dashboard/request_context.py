@@ -49,7 +49,7 @@ PARTS: Final = web.AppKey("parts", AppState)
 
 async def access_of(request: web.Request) -> pb.AccessToken:
     """The user's permissions. Raises Unauthenticated."""
-    access = await request.app[PARTS].authenticator.who(credential_of(request))
+    access = await request.app[PARTS].authenticator.authenticate(credential_of(request))
     if access is None:
         raise Unauthenticated(REFUSED)
     return access

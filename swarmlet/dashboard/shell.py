@@ -37,7 +37,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
     socket = web.WebSocketResponse(heartbeat=_BEAT_SECONDS, max_msg_size=_MESSAGE_BYTES_MAX, compress=False)
     await socket.prepare(request)
     request.app[PARTS].tabs.add(socket)
-    log.info("a shell was opened", who=access.name, task=reference, peer=request.remote)
+    log.info("a shell was opened", user=access.name, task=reference, peer=request.remote)
     inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
 
     async def typed() -> AsyncGenerator[pb.ExecRequest, None]:
@@ -87,7 +87,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
     finally:
         await cancel(showing, checking)
         request.app[PARTS].tabs.discard(socket)
-        log.info("a shell was closed", who=access.name, task=reference)
+        log.info("a shell was closed", user=access.name, task=reference)
     return socket
 
 

@@ -25,7 +25,7 @@ from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.preview import Change, preview_plan
-from swarmlet.stack.report import headline, shown_settings, tasks_in_words, unplaced_in_words
+from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings
 from swarmlet.stack.state import State, read_state
 from swarmlet.util.diff import difference
 
@@ -125,6 +125,6 @@ def _change_row(change: Change) -> Row:
             else {"path": each.path, "old": each.text_of(each.old), "new": each.text_of(each.new)}
             for each in shown_settings(change)
         ],
-        "tasks": tasks_in_words(change),
-        "unplaced": list(unplaced_in_words(change)),
+        "tasks": describe_tasks(change),
+        "unplaced": list(describe_unplaced(change)),
     }

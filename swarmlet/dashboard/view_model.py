@@ -29,7 +29,7 @@ def dumps(value: Any) -> str:
 
 
 class ViewModel:
-    """Call `apply` and `stand` with news; send tabs `changes` and `snapshot`."""
+    """Call `apply` and `set_quorum_status` with news; send tabs `changes` and `snapshot`."""
 
     def __init__(self, standing: Row = NO_STANDING) -> None:
         self._rows: dict[str, dict[str, Row]] = {kind: {} for kind in ROWS}
@@ -60,7 +60,7 @@ class ViewModel:
             else:
                 self._take(kind, ROWS[kind](value))
 
-    def stand(self, standing: Row) -> None:
+    def set_quorum_status(self, standing: Row) -> None:
         """Updates the state of the group of managers, as this one sees it."""
         if standing != self.standing:
             self.standing, self._is_standing_new = standing, True
@@ -109,7 +109,7 @@ class ViewModel:
         services = self._rows["service"]
         moved = move_ends(self._rows["volume_claim"].values())
         for service_id in services if is_complete else self._changed["service"] & services.keys():
-            self._judge(services[service_id], now, moved)
+            self._evaluate_service(services[service_id], now, moved)
         rows: list[str] = []
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
@@ -144,7 +144,7 @@ class ViewModel:
     def _with_health(self, service_id: str) -> Row:
         return {**self._rows["service"][service_id], **self._health[service_id].row()}
 
-    def _judge(self, service: Row, now: float, moved: Mapping[str, float]) -> None:
+    def _evaluate_service(self, service: Row, now: float, moved: Mapping[str, float]) -> None:
         service_id = service["id"]
         tasks = self._tasks_of.get(service_id, {}).values()
         health = problems.health_of(service, tasks, now, moved)

@@ -96,7 +96,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
         if request.match_info.handler in containers.STREAMS:
             client.set(await identify(request))
             return await handler(request)
-        return await _to_the_end(handler, request)
+        return await _shield_changes(handler, request)
     except EngineRefused as error:
         return refusal(error.status, error.message)
     except SwarmletError as error:
@@ -114,7 +114,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
         return refusal(500, INTERNAL_ERROR)
 
 
-async def _to_the_end(handler: Handler, request: web.Request) -> web.StreamResponse:
+async def _shield_changes(handler: Handler, request: web.Request) -> web.StreamResponse:
     """A change is made also when the client does not wait for the answer, as Docker makes it."""
 
     author = identify(request)
@@ -123,7 +123,7 @@ async def _to_the_end(handler: Handler, request: web.Request) -> web.StreamRespo
         client.set(await author)
         return await handler(request)
 
-    return await request.app[_AT_WORK].see_through(response())
+    return await request.app[_AT_WORK].run_shielded(response())
 
 
 def _status(request: web.Request, error: SwarmletError) -> int:

@@ -22,8 +22,8 @@ from swarmlet.engineapi.local_networks import (
     SWARM_ID,
     find_local,
     find_local_network,
-    for_the_engine,
-    with_the_swarms_ids,
+    to_engine_filters,
+    with_swarm_network_ids,
 )
 from swarmlet.engineapi.networks import local_network_to_join
 from swarmlet.engineapi.node import control_of, node_of
@@ -51,11 +51,11 @@ async def list_containers(request: web.Request) -> web.StreamResponse:
         filters.setdefault("label", []).append(TASK_ID_LABEL)
     path = ""
     if filters or are_tasks:
-        translated = json.dumps(await for_the_engine(engine, filters))
+        translated = json.dumps(await to_engine_filters(engine, filters))
         path = f"/containers/json?{urlencode({**request.query, 'filters': translated})}"
 
     async def edit(text: bytes) -> bytes:
-        text = await with_the_swarms_ids(engine, text)
+        text = await with_swarm_network_ids(engine, text)
         if are_tasks != {False}:
             return text
         found = json.loads(text)
@@ -66,7 +66,7 @@ async def list_containers(request: web.Request) -> web.StreamResponse:
 
 async def inspect(request: web.Request) -> web.StreamResponse:
     engine = engine_of(request, "containers")
-    return await pass_on(request, engine, edit=lambda text: with_the_swarms_ids(engine, text))
+    return await pass_on(request, engine, edit=lambda text: with_swarm_network_ids(engine, text))
 
 
 async def create(request: web.Request) -> web.StreamResponse:
@@ -74,7 +74,7 @@ async def create(request: web.Request) -> web.StreamResponse:
     given = await json_of(request)
     await _name_local_networks(engine, control_of(request), given)
     places = _object(_object(given, "NetworkingConfig"), "EndpointsConfig")
-    if places and (await engine.spoken()).newest < _EACH_NETWORK_SINCE:
+    if places and (await engine.supported_versions()).newest < _EACH_NETWORK_SINCE:
         mode = _object(given, "HostConfig").get("NetworkMode")
         first = mode if mode in places else next(iter(places))
         if address := _object(places, first).get("MacAddress"):

@@ -24,7 +24,7 @@ from swarmlet.runtime.docker.api.connection import (
     EngineRefused,
     Version,
     message_of,
-    spoken_versions,
+    supported_versions,
     unavailable,
     written,
 )
@@ -52,7 +52,7 @@ class Engine(Connection):
         self._spoken: asyncio.Task[ApiVersions] | None = None
         self._known_until = 0.0
 
-    async def spoken(self) -> ApiVersions:
+    async def supported_versions(self) -> ApiVersions:
         """The API versions that the engine supports. Raises Unavailable."""
         is_known = asyncio.get_running_loop().time() < self._known_until
         if self._spoken is None or (self._spoken.done() and not is_known):
@@ -61,7 +61,7 @@ class Engine(Connection):
         return await asyncio.shield(self._spoken)
 
     async def _request_versions(self) -> ApiVersions:
-        spoken = await spoken_versions(self.url)
+        spoken = await supported_versions(self.url)
         async with self.request("GET", "/_ping", seconds_max=RESPONSE_TIMEOUT_SECONDS) as pong:
             self.builder = pong.headers.get("Builder-Version", "")
         self._known_until = asyncio.get_running_loop().time() + KNOWN_SECONDS
@@ -72,7 +72,7 @@ class Engine(Connection):
         path = bare_path(raw_path)
         if version is None:
             return path
-        spoken = await self.spoken()
+        spoken = await self.supported_versions()
         return f"/v{written(min(max(version, spoken.oldest), spoken.newest))}{path}"
 
     async def send_request(
@@ -137,7 +137,7 @@ async def newest(request: web.Request) -> Version:
         return NEWEST
     with contextlib.suppress(SwarmletError, TimeoutError):
         async with asyncio.timeout(RECOMMEND_TIMEOUT_SECONDS):
-            return min(max((await engine.spoken()).newest, LEAST_RECOMMENDED), NEWEST)
+            return min(max((await engine.supported_versions()).newest, LEAST_RECOMMENDED), NEWEST)
     return LEAST_RECOMMENDED
 
 

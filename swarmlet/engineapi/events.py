@@ -17,7 +17,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
 from swarmlet.control.event_mapping import AUTHOR, FILTERS
 from swarmlet.engineapi.engine import Engine, engine_or_none
-from swarmlet.engineapi.local_networks import for_the_engine, local_network_ids
+from swarmlet.engineapi.local_networks import local_network_ids, to_engine_filters
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, moment_ns
 from swarmlet.engineapi.versions import version_of
@@ -79,15 +79,15 @@ async def _both(
     if node_of(request).info().control_available:
         sources.append(_of_swarm(request, filters, since, until))
 
-    async def pour(events: AsyncIterator[Event]) -> None:
+    async def forward(events: AsyncIterator[Event]) -> None:
         async for event in events:
             await waiting.put(event)
 
-    async def pour_all() -> None:
-        await asyncio.gather(*map(pour, sources), return_exceptions=True)
+    async def forward_all() -> None:
+        await asyncio.gather(*map(forward, sources), return_exceptions=True)
         await waiting.put(None)
 
-    pouring = asyncio.create_task(pour_all())
+    pouring = asyncio.create_task(forward_all())
     try:
         while (event := await waiting.get()) is not None:
             yield event
@@ -143,7 +143,7 @@ async def _of_engine(
     while True:
         try:
             local_networks = await local_network_ids(engine)
-            requested["filters"] = json.dumps(await for_the_engine(engine, words))
+            requested["filters"] = json.dumps(await to_engine_filters(engine, words))
             target = await engine.target(f"/events?{urlencode(requested)}", version_of(request))
             async with engine.request("GET", target) as events:
                 if events.status >= 400:
@@ -151,7 +151,7 @@ async def _of_engine(
                 async for event in documents(events):
                     seen = int(event.get("timeNano", seen))
                     shown = (
-                        await _as_the_swarms(event, engine, local_networks)
+                        await _to_swarm_event(event, engine, local_networks)
                         if _is_of_local_network(event)
                         else event
                     )
@@ -170,7 +170,7 @@ def _is_of_local_network(event: Event) -> bool:
     return event.get("Type") == "network" and attributes.get("type") == networks.ENGINE_DRIVER
 
 
-async def _as_the_swarms(event: Event, engine: Engine, local_networks: dict[str, str]) -> Event | None:
+async def _to_swarm_event(event: Event, engine: Engine, local_networks: dict[str, str]) -> Event | None:
     """None for the creation and removal of the network, which the swarm's own events report."""
     if event.get("Action") not in ("connect", "disconnect"):
         return None

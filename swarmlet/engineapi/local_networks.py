@@ -28,16 +28,16 @@ LOCAL_NETWORK_TIMEOUT_SECONDS: Final = 5.0
 """How long a container waits for a new network: nodes get their shares of it in a moment."""
 
 
-def stands_for(network: Mapping[str, Any]) -> str:
+def swarm_network_id(network: Mapping[str, Any]) -> str:
     """The id of the swarm's network; empty for one of the engine's own networks."""
     return str((network.get("Labels") or {}).get(networks.ENGINE_NETWORK_LABEL, ""))
 
 
-def as_the_swarms(local_network: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
+def to_swarm_network(local_network: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
     """The local network described as the swarm's network, for workers. `known`: those that the node
     was sent.
     """
-    spec = known.get(stands_for(local_network), pb.Network()).spec
+    spec = known.get(swarm_network_id(local_network), pb.Network()).spec
     own = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
     driver = (
         networks.OVERLAY
@@ -49,7 +49,7 @@ def as_the_swarms(local_network: Mapping[str, Any], known: Mapping[str, pb.Netwo
         local_network = {**local_network, "IPAM": {**ipam, "Driver": networks.DEFAULT_IPAM, "Options": None}}
     return {
         **local_network,
-        "Id": stands_for(local_network),
+        "Id": swarm_network_id(local_network),
         "Scope": networks.SCOPE_SWARM,
         "Driver": driver,
         "Ingress": spec.ingress,
@@ -103,10 +103,10 @@ async def local_network_ids(engine: Engine) -> dict[str, str]:
     found = await engine.send_request(
         "/networks", filters=json.dumps({"label": [networks.ENGINE_NETWORK_LABEL]})
     )
-    return {each["Id"]: stands_for(each) for each in found}
+    return {each["Id"]: swarm_network_id(each) for each in found}
 
 
-async def with_the_swarms_ids(engine: Engine, text: bytes) -> bytes:
+async def with_swarm_network_ids(engine: Engine, text: bytes) -> bytes:
     """The engine's description of containers, with the ids of the swarm's networks instead of the local
     networks'.
     """
@@ -115,7 +115,7 @@ async def with_the_swarms_ids(engine: Engine, text: bytes) -> bytes:
     return text
 
 
-async def for_the_engine(engine: Engine, filters: dict[str, list[str]]) -> dict[str, list[str]]:
+async def to_engine_filters(engine: Engine, filters: dict[str, list[str]]) -> dict[str, list[str]]:
     """Filters with the ids of local networks instead of the swarm's, which the engine does not know."""
     if not any(map(SWARM_ID.fullmatch, filters.get("network", ()))):
         return filters

@@ -23,12 +23,12 @@ from swarmlet.control.filters import has_prefix
 from swarmlet.control.interface import ControlInterface
 from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_none
 from swarmlet.engineapi.local_networks import (
-    as_the_swarms,
     await_local_network,
     containers_on,
     find_local,
     find_local_network_by_prefix,
-    stands_for,
+    swarm_network_id,
+    to_swarm_network,
 )
 from swarmlet.engineapi.network_usage import networks_in_use, wait_for_former_tasks, wait_for_report
 from swarmlet.engineapi.node import control_of, node_of
@@ -42,14 +42,14 @@ _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
 
 async def list_networks(request: web.Request) -> web.Response:
     filters = filters_of(request)
-    found = [*await _of_the_swarm(request, filters), *await _of_the_engine(request)]
+    found = [*await _swarm_networks(request, filters), *await _engine_networks(request)]
     return json_response(found)
 
 
-async def _of_the_swarm(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
+async def _swarm_networks(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
     control, engine = control_of(request), engine_or_none(request)
     if engine is not None and not node_of(request).info().control_available:
-        return await _of_the_worker(request, engine, filters)
+        return await _worker_networks(request, engine, filters)
     dangling = [is_true(value) for each in filters if each.key == "dangling" for value in each.values]
     requested = pb.ListNetworksRequest(filters=[each for each in filters if each.key != "dangling"])
     found = list((await control.list_networks(requested)).networks)
@@ -62,7 +62,7 @@ async def _of_the_swarm(request: web.Request, filters: list[pb.Filter]) -> list[
     return await asyncio.to_thread(lambda: [network_resource(each) for each in found])
 
 
-async def _of_the_worker(
+async def _worker_networks(
     request: web.Request, engine: Engine, filters: list[pb.Filter]
 ) -> list[dict[str, Any]]:
     """Workers know the networks that they have."""
@@ -74,7 +74,9 @@ async def _of_the_worker(
     return [
         shown
         for shown in (
-            as_the_swarms(local_network, known) for local_network in found if stands_for(local_network)
+            to_swarm_network(local_network, known)
+            for local_network in found
+            if swarm_network_id(local_network)
         )
         if has_prefix(shown["Id"], ids)
         and (not drivers or shown["Driver"] in drivers)
@@ -86,7 +88,7 @@ def _is_dangling(network: pb.Network, used: set[str]) -> bool:
     return network.id not in used and not network.spec.ingress and not networks.is_predefined(network)
 
 
-async def _of_the_engine(request: web.Request) -> list[dict[str, Any]]:
+async def _engine_networks(request: web.Request) -> list[dict[str, Any]]:
     engine = engine_or_none(request)
     if engine is None:
         return []
@@ -97,14 +99,14 @@ async def _of_the_engine(request: web.Request) -> list[dict[str, Any]]:
     except Unavailable:
         # The swarm's networks are listed all the same.
         return []
-    return [each for each in found if not stands_for(each)]
+    return [each for each in found if not swarm_network_id(each)]
 
 
 async def inspect(request: web.Request) -> web.StreamResponse:
     """An engine's own network, or one of the swarm's with its containers on this node."""
     scope, engine = request.query.get("scope", ""), engine_or_none(request)
     local = await _find_local(request) if scope != networks.SCOPE_SWARM else None
-    if engine is not None and local is not None and not stands_for(local):
+    if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     try:
         found = await _find(request, local)
@@ -113,7 +115,7 @@ async def inspect(request: web.Request) -> web.StreamResponse:
             local = await find_local_network_by_prefix(engine, request.match_info["id"])
         if local is None:
             raise
-        return json_response(as_the_swarms(local, node_of(request).known_networks()))
+        return json_response(to_swarm_network(local, node_of(request).known_networks()))
     shown = network_resource(found)
     # The swarm has some that are everywhere the same, such as "host", and services ask for those.
     if scope == networks.SCOPE_LOCAL and (engine is not None or shown["Scope"] != scope):
@@ -144,7 +146,9 @@ async def _find(request: web.Request, local: dict[str, Any] | None) -> pb.Networ
     if local is not None:
         # It may be about to go, and another one may have its name by now.
         with contextlib.suppress(NotFound):
-            return (await control.get_network(pb.GetNetworkRequest(reference=stands_for(local)))).network
+            return (
+                await control.get_network(pb.GetNetworkRequest(reference=swarm_network_id(local)))
+            ).network
     return (await control.get_network(pb.GetNetworkRequest(reference=reference))).network
 
 
@@ -168,7 +172,7 @@ async def create(request: web.Request) -> web.StreamResponse:
     if engine is not None and (name := requested.spec.name):
         with contextlib.suppress(Unavailable):
             local = await find_local(engine, name)
-            if local is not None and local["Name"] == name and not stands_for(local):
+            if local is not None and local["Name"] == name and not swarm_network_id(local):
                 raise _taken(name)
     made = await control_of(request).create_network(requested)
     return json_response({"Id": made.network_id, "Warning": "; ".join(made.warnings)}, 201)
@@ -193,7 +197,7 @@ def _taken(name: str) -> AlreadyExists:
 
 async def remove(request: web.Request) -> web.StreamResponse:
     local, engine = await _find_local(request), engine_or_none(request)
-    if engine is not None and local is not None and not stands_for(local):
+    if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     control = control_of(request)
     requested = pb.RemoveNetworkRequest(network_id=(await _find(request, local)).id)
@@ -263,11 +267,11 @@ async def prune(request: web.Request) -> web.Response:
         )
         removed += pruned.get("NetworksDeleted") or ()
     if engine is None or node_of(request).info().control_available:
-        removed += await _prune_the_swarms(control_of(request), conditions)
+        removed += await _prune_swarm_networks(control_of(request), conditions)
     return json_response({"NetworksDeleted": removed or None})
 
 
-async def _prune_the_swarms(control: ControlInterface, conditions: PruneConditions) -> list[str]:
+async def _prune_swarm_networks(control: ControlInterface, conditions: PruneConditions) -> list[str]:
     custom = pb.ListNetworksRequest(filters=[pb.Filter(key="type", values=["custom"])])
     removed = []
     for network in (await control.list_networks(custom)).networks:

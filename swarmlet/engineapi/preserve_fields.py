@@ -85,15 +85,15 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.
-    _keep_form(requested, current)
+    _preserve_equivalent_fields(requested, current)
 
 
-def _keep_form(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
+def _preserve_equivalent_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
     """Parts that mean what they meant stay as they are written.
 
     Some clients read a spec with its defaults and send them back: tasks need not be replaced for that.
     """
-    meant, before = _meant(requested), _meant(current)
+    meant, before = _normalized(requested), _normalized(current)
     for part in ("task_template", "update_config", "rollback_config", "endpoint_spec"):
         if getattr(meant, part) != getattr(before, part):
             continue
@@ -102,7 +102,7 @@ def _keep_form(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
             getattr(requested, part).CopyFrom(getattr(current, part))
 
 
-def _meant(spec: pb.ServiceSpec) -> pb.ServiceSpec:
+def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     """With what was left out, and without what says nothing."""
     meant = with_defaults(pb.Service(spec=spec)).spec
     task = meant.task_template

@@ -61,14 +61,14 @@ async def pass_on(
         request.method == "POST" and _HIJACKING.fullmatch(bare_path(request.path))
     ):
         return await _hijack(request, engine, target)
-    headers = [(name, value) for name, value in request.headers.items() if _is_of_the_message(name)]
+    headers = [(name, value) for name, value in request.headers.items() if _is_end_to_end(name)]
     if body is not None:
         headers = [(name, value) for name, value in headers if name.lower() != "content-length"]
     data = body if body is not None else request.content if request.body_exists else None
     async with engine.request(request.method, target, headers=headers, data=data) as requested:
         response = web.StreamResponse(status=requested.status, reason=requested.reason)
         for name, value in requested.headers.items():
-            if _is_of_the_message(name):
+            if _is_end_to_end(name):
                 response.headers.add(name, value)
         try:
             if edit is not None and requested.ok:
@@ -89,7 +89,7 @@ async def pass_on(
     return response
 
 
-def _is_of_the_message(name: str) -> bool:
+def _is_end_to_end(name: str) -> bool:
     return name.lower() not in _OF_A_CONNECTION
 
 
@@ -101,9 +101,9 @@ async def _hijack(request: web.Request, engine: Engine, target: str) -> web.Stre
     )
     try:
         client_reader, client_writer = _take_over(request)
-        to_engine = asyncio.ensure_future(_carry(client_reader, engine_writer))
+        to_engine = asyncio.ensure_future(_copy_stream(client_reader, engine_writer))
         try:
-            await _carry(engine_reader, client_writer)
+            await _copy_stream(engine_reader, client_writer)
         finally:
             await cancel(to_engine)
             client_writer.close()
@@ -119,7 +119,7 @@ def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
     return own + [
         (name, value)
         for name, value in request.headers.items()
-        if _is_of_the_message(name) and name.lower() != "content-length"
+        if _is_end_to_end(name) and name.lower() != "content-length"
     ]
 
 
@@ -146,7 +146,7 @@ def _take_over(request: web.Request) -> tuple[asyncio.StreamReader, asyncio.Stre
     return reader, asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
 
 
-async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Copies until the end of the input, which it passes on, or until either connection is lost."""
     try:
         while data := await reader.read(HIJACK_BUFFER_BYTES):

@@ -33,7 +33,7 @@ async def ping(request: web.Request) -> web.Response:
         "Api-Version": written(await newest(request)),
         "Builder-Version": engine.builder if engine is not None else "",
         "Docker-Experimental": "false",
-        "Swarm": _standing(node_of(request).info()),
+        "Swarm": _swarm_status(node_of(request).info()),
     }
     return web.Response(body=b"" if request.method == "HEAD" else b"OK", headers=headers)
 
@@ -140,7 +140,7 @@ async def _swarm(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
     return reported
 
 
-def _standing(found: pb.SwarmInfoResponse) -> str:
+def _swarm_status(found: pb.SwarmInfoResponse) -> str:
     if found.local_node_state != pb.LOCAL_NODE_STATE_ACTIVE:
         return word_of(pb.LocalNodeState, found.local_node_state)
     return "active/manager" if found.control_available else "active/worker"

@@ -89,7 +89,7 @@ class TlsListener:
         try:
             line = _TlsConnection(self._context, reader, writer)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
-                await line.shake_hands()
+                await line.handshake()
             certificate_name.set(line.peer_name())
             await _splice(line, *await self._connect())
         except (OSError, TimeoutError) as error:
@@ -101,7 +101,7 @@ class TlsListener:
 
 
 async def _splice(line: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    async def inwards() -> None:
+    async def copy_inbound() -> None:
         try:
             while data := await line.read():
                 writer.write(data)
@@ -111,7 +111,7 @@ async def _splice(line: _TlsConnection, reader: asyncio.StreamReader, writer: as
             # That was not the end of a request: nobody waits for the answer any more.
             writer.close()
 
-    going_in = asyncio.ensure_future(inwards())
+    going_in = asyncio.ensure_future(copy_inbound())
     try:
         while data := await reader.read(CHUNK_BYTES):
             await line.write(data)
@@ -133,7 +133,7 @@ class _TlsConnection:
         self._to_send = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._to_send, server_side=True)
 
-    async def shake_hands(self) -> None:
+    async def handshake(self) -> None:
         while True:
             try:
                 self._tls.do_handshake()

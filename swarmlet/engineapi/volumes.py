@@ -23,7 +23,7 @@ _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 
 async def prune(request: web.Request) -> web.StreamResponse:
     engine = engine_of(request, "volumes")
-    knows = (await engine.spoken()).newest >= _ONLY_ANONYMOUS_SINCE
+    knows = (await engine.supported_versions()).newest >= _ONLY_ANONYMOUS_SINCE
     if knows or version_of(request) < _ONLY_ANONYMOUS_SINCE:
         return await pass_on(request, engine)
     filters = {each.key: list(each.values) for each in filters_of(request)}

@@ -259,7 +259,7 @@ def _remove(*paths: Path) -> None:
 
 
 def _remove_sockets(sockets: list[Path]) -> None:
-    """A keeper ends when they are gone. The first is the daemon's own."""
+    """A socket holder ends when they are gone. The first is the daemon's own."""
     local = sockets[0]
     shutil.rmtree(task_socket_beside(local).parent, ignore_errors=True)
     for path in (*filter(Path.is_socket, sockets), *local.parent.glob(f"{local.name}.*")):

@@ -41,7 +41,7 @@ class SharedMachine:
         group = partitions.group_path(self._layout.id, node.name)
         return processes.marked(node.marker) | (processes.members(group) if group else frozenset())
 
-    def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
+    def is_fully_running(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
         """Whether all of the node's processes run; `daemons` are the pids of its daemon."""
         return bool(daemons)
 
@@ -120,7 +120,7 @@ class SeparateHosts:
         # Processes in containers do not have the marker.
         return marked | processes.descendants(marked)
 
-    def runs_whole(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
+    def is_fully_running(self, node: NodeLayout, daemons: frozenset[int]) -> bool:
         return bool(daemons) and (
             not self._has_engines or engines.engine_responds(self._host(node).engine_socket)
         )

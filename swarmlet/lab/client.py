@@ -50,26 +50,26 @@ class NodeClient:
     async def info(self, *, timeout: float, wait: bool = False) -> pb.SwarmInfoResponse:
         """The daemon's description of itself; with `wait`, as soon as it listens."""
         request = pb.SwarmInfoRequest()
-        return await told(self.local.Info(request, timeout=timeout, wait_for_ready=wait))
+        return await result_or_raise(self.local.Info(request, timeout=timeout, wait_for_ready=wait))
 
     async def nodes(self, *, timeout: float) -> list[pb.Node]:
         """The nodes as this one sees them, even when it is cut off from the others."""
         stale = ((STALE_METADATA, "1"),)
         call = self.control.ListNodes(pb.ListNodesRequest(), timeout=timeout, metadata=stale)
-        return list((await told(call)).nodes)
+        return list((await result_or_raise(call)).nodes)
 
     async def services(self, *, timeout: float) -> list[pb.Service]:
         request = pb.ListServicesRequest(status=True)
-        return list((await told(self.control.ListServices(request, timeout=timeout))).services)
+        return list((await result_or_raise(self.control.ListServices(request, timeout=timeout))).services)
 
     async def tasks(self, *, timeout: float, service: str = "") -> list[pb.Task]:
         request = pb.ListTasksRequest()
         if service:
             request.filters.add(key="service", values=[service])
-        return list((await told(self.control.ListTasks(request, timeout=timeout))).tasks)
+        return list((await result_or_raise(self.control.ListTasks(request, timeout=timeout))).tasks)
 
 
-async def told(call: Awaitable[T]) -> T:
+async def result_or_raise(call: Awaitable[T]) -> T:
     """The answer to a call; raises the daemon's error if it fails."""
     try:
         return await call

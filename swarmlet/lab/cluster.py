@@ -32,7 +32,7 @@ from swarmlet.api.errors import (
 from swarmlet.lab import backends, containers, example, hostroot, images, partitions, processes, rootfs
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url
@@ -100,7 +100,7 @@ class Lab:
         its log.
         """
         node = self.layout.node(name)
-        if await asyncio.to_thread(lambda: self.backend.runs_whole(node, self.daemon_pids(name))):
+        if await asyncio.to_thread(lambda: self.backend.is_fully_running(node, self.daemon_pids(name))):
             raise FailedPrecondition(f"{name} is running already")
         if address:
             node.address = address
@@ -285,7 +285,7 @@ class Lab:
         async with NodeClient(first.socket) as client:
             request = pb.SwarmInitRequest(advertise_addr=first.cluster_address)
             made = await self._with_log(
-                first, told(client.local.Init(request, timeout=READY_TIMEOUT_SECONDS))
+                first, result_or_raise(client.local.Init(request, timeout=READY_TIMEOUT_SECONDS))
             )
         first.node_id = made.node_id
         self.layout.save()
@@ -331,7 +331,7 @@ class Lab:
             request = pb.SwarmJoinRequest(
                 token=token, remote_address=address, advertise_addr=node.cluster_address
             )
-            call = told(client.local.Join(request, timeout=READY_TIMEOUT_SECONDS))
+            call = result_or_raise(client.local.Join(request, timeout=READY_TIMEOUT_SECONDS))
             node.node_id = (await self._with_log(node, call)).node_id
         self.layout.save()
 

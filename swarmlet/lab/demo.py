@@ -27,7 +27,7 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab import cluster, example, hosts, processes, router_image
 from swarmlet.lab import layout as layouts
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator, fetch
 from swarmlet.util.task_set import cancel
@@ -52,7 +52,7 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
     chosen = [] if directory is None else ["--dir", str(directory)]
     try:
         story = Story(show, await _up(show, place, runtime, chosen), chosen)
-        await story.tell()
+        await story.play()
     except SwarmletError as error:
         if not layouts.exists(place):
             raise
@@ -107,7 +107,7 @@ async def _down(show: Show, place: Path, chosen: list[str]) -> None:
 def _can_route() -> bool:
     try:
         hosts.require()
-        return example.static_busybox() is not None and router_image.is_at_hand()
+        return example.static_busybox() is not None and router_image.is_available()
     except SwarmletError:
         return False
 
@@ -146,7 +146,9 @@ async def _serve_route(show: Show, lab: Lab) -> None:
     await _swarmlet(show, lab, "route", "ls")
     (node,) = lab.layout.nodes
     async with lab.connect(node.name) as client:
-        got = await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=WRITE_TIMEOUT_SECONDS))
+        got = await result_or_raise(
+            client.control.GetCluster(pb.GetClusterRequest(), timeout=WRITE_TIMEOUT_SECONDS)
+        )
     trust = ssl.create_default_context(cadata=got.cluster.tls_info.trust_root)
     show.command(["curl", "--cacert", "ca.pem", "--connect-to", f"::{node.address}:", f"https://{ROUTE}/"])
     async with aiohttp.ClientSession(headers={"Host": ROUTE}) as session:
@@ -164,7 +166,7 @@ class Story:
         self._names = [node.name for node in lab.layout.nodes]
         self._load = LoadGenerator([self._url(name) for name in self._names], rate=REQUESTS_PER_SECOND)
 
-    async def tell(self) -> None:
+    async def play(self) -> None:
         await self._swarmlet("node", "ls")
         await self._create()
         self._load.start()
@@ -228,7 +230,7 @@ class Story:
         self._load.leave(self._url(leader))
         survivors = [name for name in self._names if name != leader]
         killing = asyncio.create_task(self._kill(leader))
-        died = await self._death(leader)
+        died = await self._exit_time(leader)
         write = await self._first_write(survivors, died)
         await killing
         self._show.time("leader killed: next write accepted", write)
@@ -247,7 +249,7 @@ class Story:
         self._show.chapter(f"Power failure of {victim}, which runs {loads[victim]} of the tasks")
         self._load.leave(self._url(victim))
         killing = asyncio.create_task(self._kill(victim))
-        died = await self._death(victim)
+        died = await self._exit_time(victim)
         await killing
         await self._heals(victim, died, "node killed")
 
@@ -272,7 +274,7 @@ class Story:
     async def _kill(self, name: str) -> None:
         await self._swarmlet("lab", "kill", name, *self._chosen)
 
-    async def _death(self, name: str) -> float:
+    async def _exit_time(self, name: str) -> float:
         """The monotonic time when the node's daemon died: the command takes time before and after that."""
         for pid in self._lab.daemon_pids(name):
             await processes.gone(pid)
@@ -320,11 +322,11 @@ class Story:
         """Waits until `count` tasks run, none of them on `without`; returns the monotonic time."""
         dead = self._lab.layout.node(without).node_id if without else ""
 
-        async def enough() -> bool:
+        async def has_enough_tasks() -> bool:
             tasks = await self._tasks()
             return sum(is_running(task) and task.node_id != dead for task in tasks) >= count
 
-        await self._until(enough, f"{count} running tasks")
+        await self._until(has_enough_tasks, f"{count} running tasks")
         return monotonic()
 
     async def _is_updated(self) -> bool:
@@ -351,7 +353,7 @@ class Story:
             async with self._lab.connect(name) as client:
                 while True:
                     with contextlib.suppress(SwarmletError):
-                        got = await told(
+                        got = await result_or_raise(
                             client.control.GetService(pb.GetServiceRequest(reference=SERVICE), timeout=1.0)
                         )
                         service = got.service
@@ -362,7 +364,9 @@ class Story:
                             version=service.version.index,
                             spec=service.spec,
                         )
-                        await told(client.control.UpdateService(change, timeout=WRITE_TIMEOUT_SECONDS))
+                        await result_or_raise(
+                            client.control.UpdateService(change, timeout=WRITE_TIMEOUT_SECONDS)
+                        )
                         return
                     await asyncio.sleep(0.01)
 

@@ -110,7 +110,7 @@ class LoadGenerator:
 
     def _begin(self) -> None:
         self._began = asyncio.get_running_loop().time()
-        self._timekeeper = asyncio.create_task(self._keep_time())
+        self._timekeeper = asyncio.create_task(self._expire_requests())
 
     def leave(self, url: str) -> None:
         """Stops requests to a target; those in flight do not count as failed.
@@ -155,7 +155,7 @@ class LoadGenerator:
                 continue
             self._in_flight.begin(self._request(target, due))
 
-    async def _keep_time(self) -> None:
+    async def _expire_requests(self) -> None:
         """Ends requests that have taken too long. However long this process stands still, it is one step."""
         loop = asyncio.get_running_loop()
         while True:

@@ -21,7 +21,7 @@ IMAGE = "swarmlet.invalid/traefik:3"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-def is_at_hand() -> bool:
+def is_available() -> bool:
     return find_program() is not None or (
         containers.engine_responds() and containers.has_image(DEFAULT_IMAGE)
     )

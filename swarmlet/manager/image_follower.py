@@ -226,7 +226,7 @@ class ImageFollower:
         if found.image is None or is_busy(service) or digest_of(service.spec) != digest_of(checked.spec):
             return False
         spec = deepcopy(service.spec)
-        found.image.put_into(spec.task_template)
+        found.image.apply_to(spec.task_template)
         if found.login:
             spec.task_template.container_spec.pull_auth = found.login
         request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)

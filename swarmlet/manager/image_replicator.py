@@ -20,7 +20,7 @@ from swarmlet.api.disks import thresholds, used_percent
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.pushed_images import COPIES, is_pushed, platform_of, repository_of, stores_images
 from swarmlet.api.taskstate import is_desired
-from swarmlet.control.base import in_turns
+from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.pushed_images import ImageTransfers, candidates_for, holders_of
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -59,12 +59,12 @@ class ImageReplicator:
     async def run(self) -> None:
         """Runs until cancelled."""
         try:
-            for ended in await first_of(self._keep_copying(), self._keep_cleaning()):
+            for ended in await first_of(self._copy_loop(), self._cleanup_loop()):
                 ended.result()
         finally:
             await self._jobs.cancel()
 
-    async def _keep_copying(self) -> None:
+    async def _copy_loop(self) -> None:
         view = self._store.view
         with self._store.watching(_is_relevant) as watcher:
             while True:
@@ -86,7 +86,7 @@ class ImageReplicator:
         images = sorted(
             view.pushed_images, key=lambda i: not view.services.count("pushed_image", i.spec.name)
         )
-        async for image in in_turns(images):
+        async for image in cooperatively(images):
             name = image.spec.name
             for platform in (variant.platform for variant in image.spec.variants):
                 holders = {node.id for node in holders_of(view, name, platform)}
@@ -116,12 +116,12 @@ class ImageReplicator:
     async def _copy_spare(self, name: str, node_id: str) -> None:
         try:
             await self._transfers.copy(name, node_id)
-            log.info("copied a pushed image", image=name, to=self._store.view.hostname(node_id))
+            log.info("copied a pushed image", image=name, node=self._store.view.hostname(node_id))
         except SwarmletError as error:
             self._retry_at[name, node_id] = asyncio.get_running_loop().time() + BACKOFF_SECONDS
             log.warning("cannot copy a pushed image", image=name, error=str(error))
 
-    async def _keep_cleaning(self) -> None:
+    async def _cleanup_loop(self) -> None:
         while True:
             await asyncio.sleep(CLEANUP_SECONDS)
             with suppress(SwarmletError):

@@ -23,7 +23,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.ids import new_id
 from swarmlet.api.logposition import LogPosition
-from swarmlet.control.diagnostics.network_state import few
+from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.control.logs import LogSubject
 from swarmlet.manager.dispatcher.sessions import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
@@ -281,7 +281,7 @@ class _Reading:
         if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
         self._reported.update((name, what) for name in updates)
-        listed = few(updates, TASKS_LISTED_MAX)
+        listed = elide(updates, TASKS_LISTED_MAX)
         hostname = self._broker.store.view.hostname(node_id)
         text = f"incomplete log stream: node {hostname} {what}"
         self._warnings[f"{text} ({listed})" if listed else text] = None

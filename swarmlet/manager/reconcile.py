@@ -218,7 +218,7 @@ class ReconcileLoop:
     async def _gather(self, steps: Iterator[T | None]) -> list[T]:
         """What the steps find, a little in each turn of the event loop."""
         found: list[T] = []
-        while await self._store.pacer.run(partial(_take_some, steps, found)):
+        while await self._store.time_slicer.run(partial(_take_some, steps, found)):
             pass
         return found
 

@@ -26,7 +26,7 @@ def _due(cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
     if not root_ca.HasField("rotation") or not all(rotation.trusts_next(root_ca, n) for n in view.nodes):
         return None
     if not root_ca.rotation.signs:
-        return rotation.let_sign
+        return rotation.enable_signing
     is_done = all(rotation.is_certified_by_next(root_ca, node) for node in view.nodes)
     return rotation.finish if is_done else None
 

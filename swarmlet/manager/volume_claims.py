@@ -64,7 +64,9 @@ class VolumeClaims:
         match key:
             case str(name):
                 claims = view.volume_claims.find("name", name)
-                return Plan([*filter(None, (_upkeep(view, c) for c in claims)), *_adoptions(view, name)])
+                return Plan(
+                    [*filter(None, (_reconcile_claim(view, c) for c in claims)), *_adoptions(view, name)]
+                )
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
@@ -93,7 +95,7 @@ def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
             yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
 
 
-def _upkeep(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
+def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     spec, node = claim.spec, view.nodes.get(claim.spec.node_id)
     key = VolumeKey(spec.name, spec.replica)
     is_there = node is not None and spec.name in node.description.volumes.names

@@ -38,7 +38,7 @@ ATTEMPTS_MAX = 3
 log = structlog.get_logger(__name__)
 
 
-async def keep_moving(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
+async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
     """Runs until cancelled."""
     moves = TaskSet()
     running: dict[str, asyncio.Task[None]] = {}
@@ -80,14 +80,14 @@ class _Move:
             for ended in await first_of(self._prepare_with_retries(), self._report()):
                 ended.result()
             await self._store.update(self._finish)
-            log.info("volume moved", volume=self._key.name, to=self._store.view.hostname(self._target))
+            log.info("volume moved", volume=self._key.name, node=self._store.view.hostname(self._target))
             if self._filled:
                 await self._discard(pb.VolumeCall(name=self._filled, remove=True))
         except SwarmletError as error:
-            await self._give_up(error.message)
+            await self._abort(error.message)
         except Exception as error:
             log.exception("a move failed", volume=self._key.name)
-            await self._give_up(f"internal error ({type(error).__name__}); see the leader's log")
+            await self._abort(f"internal error ({type(error).__name__}); see the leader's log")
 
     async def _prepare_with_retries(self) -> None:
         """Begins again if a node loses its session, as a busy one may, above all under a new leader."""
@@ -204,21 +204,21 @@ class _Move:
 
     def _current(self, tx: Transaction) -> pb.VolumeClaim:
         claim = tx.get(pb.VolumeClaim, self._claim.id)
-        if claim is None or not self._is_mine(claim) or claim.move.is_cancelled:
+        if claim is None or not self._is_own_attempt(claim) or claim.move.is_cancelled:
             raise FailedPrecondition("the move was cancelled")
         return claim
 
-    def _is_mine(self, claim: pb.VolumeClaim) -> bool:
+    def _is_own_attempt(self, claim: pb.VolumeClaim) -> bool:
         return is_moving(claim) and _attempt(claim) == _attempt(self._claim)
 
-    async def _give_up(self, reason: str) -> None:
+    async def _abort(self, reason: str) -> None:
         has_failed = False
 
         def fail(tx: Transaction) -> None:
             nonlocal has_failed
             claim = tx.get(pb.VolumeClaim, self._claim.id)
             # The last step may have been committed although its answer was lost.
-            if claim is not None and (has_failed := self._is_mine(claim)):
+            if claim is not None and (has_failed := self._is_own_attempt(claim)):
                 with tx.edit(claim) as changed:
                     changed.move.state, changed.move.error = pb.VOLUME_MOVE_STATE_FAILED, reason
                     if self._source != self._target:

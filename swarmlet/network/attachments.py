@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 
 from swarmlet.util.files import replace_file
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 log = structlog.get_logger(__name__)
 
@@ -145,4 +145,4 @@ class Attachments:
             content: dict[str, object] = {"networks": self._networks, "joined": joined, "services": services}
             content["with_ipam"] = sorted(self._with_ipam)
             text = json.dumps(content, indent=1).encode()
-            await to_the_end(asyncio.to_thread(replace_file, self._path, [text]))
+            await run_to_completion(asyncio.to_thread(replace_file, self._path, [text]))

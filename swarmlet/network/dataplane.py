@@ -27,7 +27,7 @@ from swarmlet.network.diagnostics.probes import ECHO_BYTES_MIN, echo, echo_socke
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
-from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, probe_published
+from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, probe_published
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
@@ -37,7 +37,7 @@ from swarmlet.network.plugin.address_book import AddressBook
 from swarmlet.network.plugin.driver import OverlayDriver
 from swarmlet.network.plugin.ipam import install_spec, remove_spec
 from swarmlet.network.plugin.server import DIRECTORY, IPAM_DRIVER, DockerPlugin
-from swarmlet.network.proxy.port_probes import needs_another_probe, put_right
+from swarmlet.network.proxy.port_probes import merge_after_repair, needs_another_probe
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
@@ -176,7 +176,7 @@ class KernelDataplane:
                 self._sandboxes.enter(joined)
         if remembered is not None:
             await self._ports.resume(remembered)
-        self._background.begin(self._keep_repaired())
+        self._background.begin(self._repair_loop())
         if self.data_path is not None:
             self._background.begin(self._follow(self.data_path))
 
@@ -262,7 +262,7 @@ class KernelDataplane:
                 await self._reconciler.sync(verify=True, faults=faults)
         if needs_another_probe(ports):
             again = await probe()
-            ports = put_right(ports, again) if self.repaired["published_port"] > repaired else again
+            ports = merge_after_repair(ports, again) if self.repaired["published_port"] > repaired else again
         report = pb.NetworkReport()
         if examination.network_ids or not examination.service_id:
             report = await diagnose(
@@ -292,7 +292,7 @@ class KernelDataplane:
         requests = {
             node_id: (place.address.ip, ECHO_BYTES_MIN)
             for node_id in node_ids
-            if (place := own_place(table, node_id)) is not None
+            if (place := own_attachment(table, node_id)) is not None
         }
         with await namespace.run(echo_socket) as sock:
             responses = await echo(sock, list(requests.values()), self._rng)
@@ -337,15 +337,15 @@ class KernelDataplane:
             except (SwarmletError, OSError) as error:
                 log.warning("cannot follow the data path, trying again soon", error=str(error))
 
-    async def _keep_repaired(self) -> None:
+    async def _repair_loop(self) -> None:
         while True:
             await asyncio.sleep(REPAIR_SECONDS)
             try:
                 await self.driver.forget_gone()
                 for plugin in self._plugins:
-                    await plugin.stay_reachable()
+                    await plugin.ensure_socket()
                 if self._reconciler.table is not None:
-                    await self._keep_addresses(self._addresses.give_back())
+                    await self._keep_addresses(self._addresses.release_unused())
                 await self._sandboxes.read_nameservers()
                 await self._reconciler.sync(verify=True)
             except (SwarmletError, OSError) as error:

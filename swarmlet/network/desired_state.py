@@ -88,8 +88,8 @@ class DesiredState:
     _services: Mapping[str, Sequence[_OnNetwork]]
     """By network."""
     names: NameTable
-    ways_back: Sequence[IPv4Address] | None = None
-    """As `sandbox.SandboxSpec.ways_back`; None if no task needs to see its clients' addresses."""
+    return_addresses: Sequence[IPv4Address] | None = None
+    """As `sandbox.SandboxSpec.return_addresses`; None if no task needs to see its clients' addresses."""
 
     def overlay_specs(
         self, node_id: str, attached: Mapping[str, Collection[IPv4Address]]

@@ -19,7 +19,7 @@ from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.dns.names import NameTable
 from swarmlet.network.ingress.namespace import Names
-from swarmlet.network.ingress.published_ports import PublishedPorts, own_place, ways_back
+from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, return_addresses
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
 from swarmlet.network.overlay.mtu import set_mtus
@@ -165,11 +165,13 @@ class Reconciler:
 
     def _read(self, table: EndpointTable) -> DesiredState:
         desired = self._reader.read(table)
-        return replace(desired, ways_back=ways_back(table)) if self._ports.uses_kernel else desired
+        return (
+            replace(desired, return_addresses=return_addresses(table)) if self._ports.uses_kernel else desired
+        )
 
     async def _overlay_specs(self, desired: DesiredState) -> list[OverlaySpec]:
         attached = self._attachments.addresses()
-        place = own_place(desired.table, self._node_id)
+        place = own_attachment(desired.table, self._node_id)
         if place is not None:
             attached.setdefault(place.network_id, set()).add(place.address.ip)
         specs = await asyncio.to_thread(desired.overlay_specs, self._node_id, attached)
@@ -192,7 +194,7 @@ class Reconciler:
         """Containers may be older than the data path, or than its present MTU."""
         mtus = {spec.network_id: await self._overlays.mtu(spec) for spec in specs}
         ends = [(Path(e.sandbox), e.network_id, e.ip) for e in self._attachments.all() if e.sandbox]
-        if self.table is not None and (place := own_place(self.table, self._node_id)) is not None:
+        if self.table is not None and (place := own_attachment(self.table, self._node_id)) is not None:
             ends.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip))
         desired: dict[Path, dict[str, int]] = {}
         for sandbox, network_id, address in ends:

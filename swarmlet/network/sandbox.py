@@ -52,7 +52,7 @@ class SandboxSpec:
     services: Sequence[VirtualService] = ()
     ingress_address: IPv4Interface | None = None
     """Its own address on the ingress network, if it is on that."""
-    ways_back: Sequence[IPv4Address] | None = None
+    return_addresses: Sequence[IPv4Address] | None = None
     """If it should see its clients' addresses: the ingress addresses of the nodes through which they connect.
     See `network.ingress.policy_routing`."""
     target_ports: Collection[TargetPort] = ()
@@ -104,7 +104,7 @@ class Sandbox:
         if address6 is not None:
             self.callers6[network_id] = address6
 
-    def dismiss(self, network_id: str) -> None:
+    def forget_network(self, network_id: str) -> None:
         """The container has left the network."""
         self.callers.pop(network_id, None)
         self.callers6.pop(network_id, None)
@@ -125,7 +125,7 @@ class Sandbox:
         """
         if self._namespace is not None:
             return
-        await self._appear()
+        await self._wait_for_namespace()
         namespace = await asyncio.to_thread(Namespace, self.path)
         try:
             if self._make_balancer is not None:
@@ -236,10 +236,10 @@ class Sandbox:
         if self._interfaces is not None:
             self._interfaces.close()
         await self._names.close()
-        await namespace.run(self._let_go)
+        await namespace.run(self._release)
         await asyncio.to_thread(namespace.close)
 
-    async def _appear(self) -> None:
+    async def _wait_for_namespace(self) -> None:
         try:
             async with asyncio.timeout(APPEAR_TIMEOUT_SECONDS):
                 # The engine mounts it at a moment that no event announces.
@@ -259,7 +259,7 @@ class Sandbox:
         on_ipv6 = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
         if on_ipv6:
             _ignore_advertisements(on_ipv6)
-        names = int(verify and self._names.mend())
+        names = int(verify and self._names.repair())
         services = balancer.sync(desired.services, verify=verify)
         back = self._sync_return_paths(desired, verify=verify)
         return {"service": services, "return_path": back, "names": names, "isolation": isolation}
@@ -270,12 +270,12 @@ class Sandbox:
         before, self._counted = self._counted, self._balancer.traffic()
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         for held in (self._balancer, self._return_paths, self._ipv6_paths, self._filter):
             if held is not None:
                 held.close()
         self._balancer = self._return_paths = self._ipv6_paths = self._filter = None
-        self._names.let_go()
+        self._names.release()
 
     def _isolate(self, desired: SandboxSpec, *, verify: bool) -> int:
         if desired.ingress_address is None:
@@ -285,16 +285,16 @@ class Sandbox:
         return self._filter.write(desired.ingress_address, desired.target_ports, verify=verify)
 
     def _sync_return_paths(self, desired: SandboxSpec, *, verify: bool) -> int:
-        if desired.ingress_address is None or desired.ways_back is None:
+        if desired.ingress_address is None or desired.return_addresses is None:
             # Earlier return paths stay: clients from that time may still be connected.
             return 0
         if self._return_paths is None:
             self._return_paths = ReturnPaths(desired.ingress_address.ip)
-        repaired = self._return_paths.sync(desired.ways_back, verify=verify)
+        repaired = self._return_paths.sync(desired.return_addresses, verify=verify)
         if self._ipv6_paths is None and desired.preserves_ipv6:
             self._ipv6_paths = Ipv6ReturnPaths(desired.ingress_address.ip)
         if self._ipv6_paths is not None:
-            repaired += self._ipv6_paths.sync(desired.ways_back, desired.target_ports, verify=verify)
+            repaired += self._ipv6_paths.sync(desired.return_addresses, desired.target_ports, verify=verify)
         return repaired
 
     def _clear(self) -> None:

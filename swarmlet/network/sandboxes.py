@@ -102,7 +102,7 @@ class Sandboxes:
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
             return
-        sandbox.dismiss(joined.network_id)
+        sandbox.forget_network(joined.network_id)
         if sandbox.callers:
             self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
             return
@@ -213,7 +213,7 @@ class Sandboxes:
         return SandboxSpec(
             services,
             own,
-            desired.ways_back,
+            desired.return_addresses,
             desired.target_ports(own.ip, joined.service_id),
             desired.preserves_ipv6(self._node_id, own.ip, joined.service_id),
         )

@@ -15,7 +15,7 @@ import structlog
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.network.proxy.port_probes import is_here
-from swarmlet.node.advertise import at_its_address, listen_address
+from swarmlet.node.advertise import listen_address, with_current_address
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.swarm import SwarmNode
@@ -32,7 +32,9 @@ log = structlog.get_logger(__name__)
 def save_if_moved(state: StateDir, before: Membership, now: Membership) -> Membership:
     """Returns `now` as saved. The node's agent and manager report a new address to the other nodes."""
     if now.advertise_addr != before.advertise_addr:
-        log.warning("this node has a new address", before=before.advertise_addr, now=now.advertise_addr)
+        log.warning(
+            "this node has a new address", old_address=before.advertise_addr, new_address=now.advertise_addr
+        )
         # At once: the daemon may be stopped, and the address lost, before the next check.
         now = replace(now, was_local=is_here(host_of(now.advertise_addr)))
     if now != before:
@@ -54,11 +56,11 @@ async def watch_address(
         if swarm is None or not _has_lost_address(swarm):
             seen_at = loop.time()
             if swarm is not None:
-                swarm.agent.set_obstacle("")
+                swarm.agent.set_unavailable_reason("")
         elif swarm.manager is None and (address := await _new_address(swarm.membership, config)):
             await move(swarm, address)
         elif loop.time() - seen_at >= GONE_SECONDS:
-            swarm.agent.set_obstacle(
+            swarm.agent.set_unavailable_reason(
                 f"its host no longer has the address {host_of(swarm.membership.advertise_addr)}: give it "
                 "back, or restart the daemon with another --advertise-addr"
             )
@@ -79,7 +81,7 @@ async def _new_address(membership: Membership, config: DaemonConfig) -> str:
     if config.advertise_addr:
         # It may name an interface, which has no address for a moment.
         with suppress(InvalidArgument):
-            address = at_its_address(membership, config).advertise_addr
+            address = with_current_address(membership, config).advertise_addr
             return "" if address == membership.advertise_addr else address
         return ""
     if membership.chosen_beside == "" or not is_unspecified(host_of(listen_address(membership, config))):

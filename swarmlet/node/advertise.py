@@ -140,7 +140,7 @@ def address_from_here(address: str, advertised: str, listen_addr: str) -> str:
     return join_address(host, port)
 
 
-def nobody_there(advertised: str) -> str:
+def unreachable_warning(advertised: str) -> str:
     """The warning for a new manager that does not reach itself at its advertised address."""
     own = ", ".join(ip for _, ip in _host_addresses())
     return (
@@ -150,7 +150,7 @@ def nobody_there(advertised: str) -> str:
     )
 
 
-def at_its_address(membership: Membership, config: DaemonConfig) -> Membership:
+def with_current_address(membership: Membership, config: DaemonConfig) -> Membership:
     """The membership with the node's present address, according to the daemon's flags.
 
     An address that a command chose is kept until the daemon is given another --advertise-addr;

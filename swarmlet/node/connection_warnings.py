@@ -11,7 +11,7 @@ from swarmlet.control.quorum_errors import span
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 
-def way_back(identity: Identity, now: datetime) -> str:
+def certificate_remedy(identity: Identity, now: datetime) -> str:
     """How to bring a node back whose certificate is not valid `now`; empty if it is."""
     if identity.not_before <= now <= identity.not_after:
         return ""

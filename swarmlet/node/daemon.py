@@ -41,7 +41,7 @@ from swarmlet.node.localswarm import serve_socket
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.metrics.server import serving_metrics
 from swarmlet.node.networks import clear_host, require_balancer
-from swarmlet.node.runtimes import decide, engine_in_use, make_runtime, recall, sentence
+from swarmlet.node.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
 from swarmlet.node.sockets.listeners import Listeners, refuse_waiting
 from swarmlet.node.sockets.systemd import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.state.directory import Membership, RuntimeChoice, StateDir
@@ -54,7 +54,7 @@ from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import join
 from swarmlet.transport.ttrpc.server import Server
-from swarmlet.util.task_set import TaskSet, to_the_end
+from swarmlet.util.task_set import TaskSet, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
@@ -148,10 +148,10 @@ class Daemon:
         membership = self._state.membership()
         if membership is not None:
             try:
-                await self._take_up(membership)
+                await self._start_node(membership)
             except Locked:
                 self._locked = membership
-                log.warning("this manager is locked", what_to_do='run "swarmlet swarm unlock"')
+                log.warning("this manager is locked", remedy='run "swarmlet swarm unlock"')
             except (SwarmletError, OSError) as error:
                 # Also if a daemon that was killed has left its socket.
                 note_failure(self._config, error)
@@ -194,7 +194,7 @@ class Daemon:
         await self._changing.cancel()
         if self.swarm is not None:
             await self.swarm.stop()
-        await asyncio.to_thread(tmpfs_owner.tidy, self._state.path)
+        await asyncio.to_thread(tmpfs_owner.remove_dangling_links, self._state.path)
         self._listeners.close()
         self._state.close()
 
@@ -224,7 +224,7 @@ class Daemon:
     def info(self) -> pb.SwarmInfoResponse:
         response = pb.SwarmInfoResponse(version=__version__, runtime=self._runtime_name)
         if self.swarm is not None:
-            self.swarm.tell(response)
+            self.swarm.fill_info(response)
         elif self._locked is not None:
             response.local_node_state = pb.LOCAL_NODE_STATE_LOCKED
             response.node_id = self._locked.node_id
@@ -236,7 +236,7 @@ class Daemon:
         """Creates a new swarm with this node as its first manager."""
         advertise.check_data_path(request.data_path_addr)
         if request.force_new_cluster:
-            return await self._changing.see_through(self._make_alone(request))
+            return await self._changing.run_shielded(self._force_new_cluster(request))
         async with self._outside_a_swarm():
             await manager_loader.load()
             from swarmlet.node import swarm_init
@@ -265,8 +265,8 @@ class Daemon:
                 await swarm_init.found_cluster(swarm, root, request, lock, self._config)
                 response = await swarm_init.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
-                response.warnings.append(advertise.nobody_there(address))
-            response.runtime_note = sentence(choice)
+                response.warnings.append(advertise.unreachable_warning(address))
+            response.runtime_note = describe_choice(choice)
             return response
 
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
@@ -308,12 +308,15 @@ class Daemon:
                     raise
             warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
             return pb.SwarmJoinResponse(
-                node_id=identity.node_id, role=identity.role, runtime_note=sentence(choice), warnings=warnings
+                node_id=identity.node_id,
+                role=identity.role,
+                runtime_note=describe_choice(choice),
+                warnings=warnings,
             )
 
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse:
         """Leaves the swarm; a manager only with `force`, as in Docker."""
-        return await self._changing.see_through(self._leave(request))
+        return await self._changing.run_shielded(self._leave(request))
 
     async def _leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse:
         async with self._busy:
@@ -336,10 +339,10 @@ class Daemon:
 
     async def unlock(self, request: pb.SwarmUnlockRequest) -> pb.SwarmUnlockResponse:
         """Starts a locked manager in its swarm again; raises InvalidUnlockKey."""
-        async with self._alone_at_work():
+        async with self._membership_lock():
             if self._locked is None:
                 raise FailedPrecondition(NOT_PART_OF_A_SWARM if self.swarm is None else "swarm is not locked")
-            await self._take_up(self._locked, unlockkey.from_text(request.unlock_key))
+            await self._start_node(self._locked, unlockkey.from_text(request.unlock_key))
             self._locked = None
             log.info("this manager is unlocked")
             return pb.SwarmUnlockResponse()
@@ -361,9 +364,9 @@ class Daemon:
 
     # ---- disasters
 
-    async def _make_alone(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+    async def _force_new_cluster(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
-        async with self._alone_at_work():
+        async with self._membership_lock():
             swarm, manager = self._managing()
             from swarmlet.node import quorum_warnings, swarm_init
             from swarmlet.node.backup import recovery
@@ -384,7 +387,7 @@ class Daemon:
             await self._pause()
             try:
                 # Awaited even if cancelled: nothing else may open the log while the thread works on it.
-                await to_the_end(
+                await run_to_completion(
                     asyncio.to_thread(
                         recovery.make_group_of_one,
                         self._state.raft,
@@ -400,7 +403,7 @@ class Daemon:
                 self._state.save_membership(before)
                 await self._enter(swarm.identity, before, swarm.keystore)
                 raise
-            log.warning("this manager continues as the only manager", was_with=[*before.managers])
+            log.warning("this manager continues as the only manager", former_managers=[*before.managers])
             alone = await self._enter(swarm.identity, membership, swarm.keystore)
             response = await swarm_init.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
@@ -474,7 +477,7 @@ class Daemon:
 
     # ---- into a swarm and out of it
 
-    def _alone_at_work(self) -> asyncio.Lock:
+    def _membership_lock(self) -> asyncio.Lock:
         """The lock for joining, leaving and the like. Raises Unavailable instead of waiting for it."""
         if self._busy.locked():
             raise Unavailable(
@@ -484,7 +487,7 @@ class Daemon:
 
     def _outside_a_swarm(self) -> asyncio.Lock:
         """The same lock, for operations that need a node in no swarm; raises if this one is in a swarm."""
-        lock = self._alone_at_work()
+        lock = self._membership_lock()
         if self.swarm is not None:
             raise Unavailable(ALREADY_IN_SWARM)
         if self._locked is not None:
@@ -496,7 +499,7 @@ class Daemon:
             )
         return lock
 
-    async def _take_up(self, membership: Membership, unlock_key: bytes = b"") -> None:
+    async def _start_node(self, membership: Membership, unlock_key: bytes = b"") -> None:
         """Starts the node in its swarm. Raises Locked, InvalidUnlockKey, or what else prevents the start."""
         keystore, identity = await asyncio.to_thread(
             KeyStore.open, self._state, membership.node_id, unlock_key
@@ -507,7 +510,7 @@ class Daemon:
 
             check_has_log(self._state, membership)
         membership = save_if_moved(
-            self._state, membership, advertise.at_its_address(membership, self._config)
+            self._state, membership, advertise.with_current_address(membership, self._config)
         )
         await self._enter(identity, membership, keystore)
 
@@ -541,7 +544,7 @@ class Daemon:
 
     async def _make_runtime(self, membership: Membership) -> Runtime:
         before = await asyncio.to_thread(self._state.runtime)
-        choice = await asyncio.to_thread(recall, self._config, self._state)
+        choice = await asyncio.to_thread(existing_choice, self._config, self._state)
         log.info("runtime chosen for this node's tasks", runtime=choice.runtime, reason=choice.reason)
         self._runtime_name = choice.runtime
         await asyncio.to_thread(tmpfs_owner.keep_only, membership.node_id, self._state.path)
@@ -568,7 +571,7 @@ class Daemon:
             config=self._config,
             state=self._state,
             identity=identity,
-            vault=keystore,
+            keystore=keystore,
             membership=membership,
             runtime=runtime,
             now=self._now,

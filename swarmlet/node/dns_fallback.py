@@ -46,7 +46,7 @@ class DnsFallback:
                     start_new_session=True,
                 )
 
-    def relieve_predecessor(self) -> None:
+    def stop_predecessor(self) -> None:
         """Makes the DNS fallback of an earlier daemon exit. Call it once DNS is redirected to this one."""
         self._pid_file.unlink(missing_ok=True)
 
@@ -91,14 +91,14 @@ def main() -> None:
             # A daemon has taken over, or the node has left the swarm.
             return True
 
-    def say_so() -> None:
+    def announce_ready() -> None:
         with suppress(OSError):
             pid_file.write_text(own)
         os.dup2(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), sys.stdout.fileno())
 
     table = TableFile(endpoints, BOOT_ID.read_text().strip()).load()
     if table is not None:
-        asyncio.run(stand_in(attachments, table, answers=say_so, is_relieved=is_relieved))
+        asyncio.run(stand_in(attachments, table, answers=announce_ready, is_relieved=is_relieved))
 
 
 if __name__ == "__main__":

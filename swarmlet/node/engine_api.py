@@ -37,7 +37,7 @@ async def serve_docker_clients(
         log.warning(
             "systemd listens at a socket that the daemon's flags do not name",
             socket=listener.getsockname(),
-            what_to_do='run "swarmlet system install" again',
+            remedy='run "swarmlet system install" again',
         )
         server = await asyncio.start_server(lambda _, writer: writer.close(), sock=listener)
         serving.callback(server.close)

@@ -38,15 +38,15 @@ from swarmlet.control.grpc import add_control_to_server, call, forwarded_author,
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.control.resources.webhooks import call_as_hook
-from swarmlet.dashboard.notify.notifier import Outage, keep_notifying
+from swarmlet.dashboard.notify.notifier import Outage, run_notifier
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.backups.runner import BackupRunner
-from swarmlet.manager.certificates.issuer import keep_certificates, real_outside
+from swarmlet.manager.certificates.issuer import default_dependencies, keep_certificates
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
-from swarmlet.manager.dispatcher.session_balancer import keep_spread
-from swarmlet.manager.dispatcher.transport_switch import keep_on_transport
+from swarmlet.manager.dispatcher.session_balancer import balance_sessions
+from swarmlet.manager.dispatcher.transport_switch import migrate_sessions
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
@@ -59,7 +59,7 @@ from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_marks import reconcile_marks
-from swarmlet.manager.volume_mover import keep_moving
+from swarmlet.manager.volume_mover import run_moves
 from swarmlet.node.backup import file_format
 from swarmlet.node.backup.state import current_state
 from swarmlet.node.config import DaemonConfig
@@ -105,7 +105,7 @@ class Manager:
         *,
         config: DaemonConfig,
         state: StateDir,
-        vault: KeyStore,
+        keystore: KeyStore,
         just_locked: Callable[[], None],
         identity: Callable[[], Identity],
         advertise_addr: str,
@@ -122,7 +122,7 @@ class Manager:
         node_id = identity().node_id
         self.address = advertise_addr
         self.store = Store(now=now, rng=rng)
-        self._files = RaftFiles(state.raft, vault.keys.ring)
+        self._files = RaftFiles(state.raft, keystore.keys.ring)
         self._transport = StreamTransport(Dialer(identity), rng=rng)
         self.raft = RaftNode(
             node_id=node_id,
@@ -134,8 +134,8 @@ class Manager:
             address=advertise_addr,
         )
         self._transport.attach(self.raft)
-        self._standing = PeerRoles(self.store, self.raft)
-        self._guard = PeerGuard(self.raft, self._standing)
+        self._peer_roles = PeerRoles(self.store, self.raft)
+        self._guard = PeerGuard(self.raft, self._peer_roles)
         self._streams = PeerStreams(self._guard.on_message)
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
@@ -173,16 +173,16 @@ class Manager:
             self.store, now=now, consensus=self.raft, managers=self.manager_addresses
         )
         self._now = now
-        self._authority = real_outside(config.acme_directory)
+        self._authority = default_dependencies(config.acme_directory)
         self._check_tag: CheckTag = check_tag
-        self._keeper = MembershipReconciler(self.store, self.raft)
+        self._membership_reconciler = MembershipReconciler(self.store, self.raft)
         self._interceptor = RoleInterceptor(
             cluster_id=identity().cluster_id,
-            is_removed=self._standing.is_removed,
-            is_demoted=self._standing.is_demoted,
+            is_removed=self._peer_roles.is_removed,
+            is_demoted=self._peer_roles.is_demoted,
         )
         self._keys = KeyReconciler(
-            keystore=vault, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
+            keystore=keystore, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
         )
         self._leader_contact = state.leader_contact
         self._outages: deque[Outage] = deque()
@@ -221,7 +221,7 @@ class Manager:
         for task in filter(done.__contains__, self._tasks):
             await task
 
-    def dismiss(self) -> None:
+    def stop_rejected(self) -> None:
         """Ends `run` of a manager that the leader does not let into the raft group."""
         self._dismissed.set()
 
@@ -255,7 +255,7 @@ class Manager:
         host, port = split_address(self._config.listen_addr)
         server = grpc.aio.server(interceptors=[self._interceptor], options=list(SERVER_OPTIONS))
         raft_pb2_grpc.add_RaftMembershipServicer_to_server(
-            MembershipServicer(self.raft, is_demoted=self._standing.is_demoted), server
+            MembershipServicer(self.raft, is_demoted=self._peer_roles.is_demoted), server
         )
         dispatcher_pb2_grpc.add_DispatcherServicer_to_server(
             DispatcherService(
@@ -299,7 +299,7 @@ class Manager:
                     f"This manager {error.message}. Firewalls must let TCP {own} through to it, or free "
                     f"port {alternate} and restart the daemon."
                 )
-                log.warning("the alternate port is taken", what_to_do=self.warnings[-1])
+                log.warning("the alternate port is taken", remedy=self.warnings[-1])
 
     def _control_for(self, options: CallOptions) -> ControlInterface:
         return self._control if options.author is None else self._control.by(options.author)
@@ -312,7 +312,7 @@ class Manager:
 
     def _admit_peer(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller = self._admit_manager(transport)
-        self._guard.let_in(caller)
+        self._guard.register_caller(caller)
         return self._streams.accept(caller.node_id)
 
     def _admit_relay(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
@@ -323,14 +323,14 @@ class Manager:
 
     def _admit_manager(self, transport: asyncio.BaseTransport) -> Peer:
         cluster_id = self._identity().cluster_id
-        return admit(transport, cluster_id=cluster_id, is_removed=self._standing.is_removed)
+        return admit(transport, cluster_id=cluster_id, is_removed=self._peer_roles.is_removed)
 
     def _admit_agent(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller, host = admit_agent(transport, cluster_id=self._identity().cluster_id)
         return self._agents.accept(caller, host)
 
     def _may_not_relay(self, manager: Peer) -> bool:
-        return self._standing.is_removed(manager) or self._standing.is_demoted(manager)
+        return self._peer_roles.is_removed(manager) or self._peer_roles.is_demoted(manager)
 
     def _roots(self) -> bytes:
         """All roots that join tokens may name: this manager may be a step behind in a root rotation."""
@@ -346,7 +346,7 @@ class Manager:
                 while True:
                     self._interceptor.end_forbidden_calls()
                     self._streams.end_of(self._guard.is_removed)
-                    self._agents.end_of(self._standing.is_removed)
+                    self._agents.end_of(self._peer_roles.is_removed)
                     self._relayed.end_of(self._may_not_relay)
                     cluster = self.store.view.cluster()
                     if cluster is not None:
@@ -444,13 +444,13 @@ class Manager:
         ]
         jobs: dict[str, Job] = {
             "dispatcher": self.dispatcher.run,
-            "managers": self._keeper.run,
-            "session-balancer": lambda: keep_spread(self._movable_sessions, self._rng),
-            "transport-switch": lambda: keep_on_transport(self.dispatcher, self.address),
-            "volume-move": lambda: keep_moving(store, self._calls, now),
+            "managers": self._membership_reconciler.run,
+            "session-balancer": lambda: balance_sessions(self._movable_sessions, self._rng),
+            "transport-switch": lambda: migrate_sessions(self.dispatcher, self.address),
+            "volume-move": lambda: run_moves(store, self._calls, now),
             "volume-marks": lambda: reconcile_marks(store, self._calls),
             "pushed-images": lambda: ImageReplicator(store, self._control.image_transfers, now).run(),
-            "notifications": lambda: keep_notifying(self._control, now, self._outages),
+            "notifications": lambda: run_notifier(self._control, now, self._outages),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),
             "backups": BackupRunner(store, self._control.restic, self._sealed_state, now).run,

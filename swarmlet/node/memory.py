@@ -31,7 +31,7 @@ def tune_allocator() -> None:
     _libc.mallopt(_M_TRIM_THRESHOLD, 4 << 20)
 
 
-async def keep_trimmed(is_allowed: Callable[[], bool]) -> None:
+async def trim_periodically(is_allowed: Callable[[], bool]) -> None:
     """Returns free pages to the kernel, until cancelled. On a large heap that would delay the event loop."""
     while hasattr(_libc, "malloc_trim"):
         await asyncio.sleep(TRIM_SECONDS)

@@ -37,7 +37,7 @@ from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address
 from swarmlet.util.histogram import Histogram
-from swarmlet.util.task_set import TaskSet, cancel, to_the_end
+from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.network.dataplane import KernelDataplane
@@ -98,7 +98,7 @@ def network_of(
         node_address=split_address(membership.advertise_addr)[0],
         data_path=membership.data_path_addr or config.data_path_addr,
         state=attachments,
-        remembered=remembered_tables(state).load,
+        remembered=table_file(state).load,
         dns_fallback=DnsFallback(attachments, state.worker / _ENDPOINTS),
         standalone_changed=standalone_changed,
         cut_off_seconds=cut_off_seconds,
@@ -121,9 +121,7 @@ async def clear_host(membership: Membership, config: DaemonConfig, state: StateD
         await runtime.close()
 
 
-def remembered_tables(
-    state: StateDir, otherwise: Callable[[], EndpointTable | None] = lambda: None
-) -> TableFile:
+def table_file(state: StateDir, otherwise: Callable[[], EndpointTable | None] = lambda: None) -> TableFile:
     """Where the agent saves the endpoint table. `otherwise`: as for `TableFile`."""
     return TableFile(state.worker / _ENDPOINTS, BOOT_ID.read_text().strip(), otherwise)
 
@@ -201,9 +199,9 @@ class NodeNetwork:
         The table stays valid when the session that brought it has ended, and the next one may take long
         to come.
         """
-        await self._taking_up.see_through(self._take_up(table))
+        await self._taking_up.run_shielded(self._apply_table(table))
 
-    async def _take_up(self, table: EndpointTable) -> None:
+    async def _apply_table(self, table: EndpointTable) -> None:
         self.known = table.networks
         if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
@@ -234,7 +232,7 @@ class NodeNetwork:
         if self._plane is not None:
             self._plane.describe(description)
 
-    def tell(self, response: pb.SwarmInfoResponse) -> None:
+    def fill_info(self, response: pb.SwarmInfoResponse) -> None:
         """Adds the network's part to the node's information about itself."""
         response.without_overlays = self.without_overlays
         response.balancer = self.balancer
@@ -310,7 +308,7 @@ class NodeNetwork:
         while True:
             await asyncio.sleep(DNS_FALLBACK_SECONDS)
             await _for_dns_fallback(self.dns_fallback.keep)
-            await _for_dns_fallback(self.dns_fallback.relieve_predecessor)
+            await _for_dns_fallback(self.dns_fallback.stop_predecessor)
 
     async def _try_kernel(self) -> str:
         """Sets up overlay networks in the kernel; returns the reason if that fails, else ""."""
@@ -374,6 +372,6 @@ class NodeNetwork:
 async def _for_dns_fallback(step: Callable[[], None]) -> None:
     try:
         # To the end: it must not overtake the handover in `close`.
-        await to_the_end(asyncio.to_thread(step))
+        await run_to_completion(asyncio.to_thread(step))
     except OSError as error:
         log.warning("DNS for containers may stop with this daemon", error=str(error))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.raft.consensus import Consensus
-from swarmlet.raft.membership import meaning_of_a_loss
+from swarmlet.raft.membership import fault_tolerance_warning
 
 
 def lone_manager_warnings(raft: Consensus) -> list[str]:
@@ -31,7 +31,7 @@ def manager_leave_warning(raft: Consensus) -> str:
             f"Removing this node leaves {remaining} managers out of {members}. "
             "Without a Raft quorum your swarm will be inaccessible. "
         )
-    elif loss := meaning_of_a_loss(members - 1):
+    elif loss := fault_tolerance_warning(members - 1):
         text += f"{loss[0].upper()}{loss[1:]}. "
     return text + (
         "The only way to restore a swarm that has lost consensus is to reinitialize it with "

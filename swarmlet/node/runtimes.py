@@ -46,7 +46,7 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
         raise InvalidArgument(f"unknown runtime {config.runtime!r}: choose auto, docker or process")
     if config.runtime == "process":
         return RuntimeChoice("process", _ASKED_FOR)
-    sign = _ASKED_FOR if config.runtime == "docker" else await asyncio.to_thread(sign_of_engine, config)
+    sign = _ASKED_FOR if config.runtime == "docker" else await asyncio.to_thread(engine_evidence, config)
     if not sign:
         return RuntimeChoice("process", "this host has no Docker Engine")
     # Only here: the engine's client costs a process without an engine 8 MiB.
@@ -71,7 +71,7 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
     return RuntimeChoice("docker", f"{sign}; but {unsupported}" if unsupported else sign)
 
 
-def recall(config: DaemonConfig, state: StateDir) -> RuntimeChoice:
+def existing_choice(config: DaemonConfig, state: StateDir) -> RuntimeChoice:
     """The runtime of an existing node: the one that the daemon's flags name, or else the saved one.
 
     Blocking.
@@ -96,7 +96,7 @@ def _expected(config: DaemonConfig, state: StateDir, kept: RuntimeChoice | None)
         return kept
     if ran := _ran_before(state.worker):
         return RuntimeChoice(ran, "its tasks ran like that before")
-    if sign := sign_of_engine(config):
+    if sign := engine_evidence(config):
         return RuntimeChoice("docker", sign)
     return RuntimeChoice("process", "this host has no Docker Engine")
 
@@ -130,13 +130,13 @@ def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], 
     return runtime.cleanup
 
 
-def sentence(choice: RuntimeChoice) -> str:
+def describe_choice(choice: RuntimeChoice) -> str:
     """Tells the user of a new node how its tasks run."""
     how = "containers of its Docker Engine" if choice.runtime == "docker" else "programs of the host"
     return f"Tasks on this node run as {how}, since {choice.reason}."
 
 
-def sign_of_engine(config: DaemonConfig) -> str:
+def engine_evidence(config: DaemonConfig) -> str:
     """Why this host seems to have an engine, even if that does not answer; empty if it has none."""
     if config.docker_host or os.environ.get("DOCKER_HOST"):
         return "its address is given"

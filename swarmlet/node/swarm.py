@@ -30,9 +30,9 @@ from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
 from swarmlet.node import manager_loader
 from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.connection_warnings import containers_left_warning, no_response, way_back
-from swarmlet.node.memory import keep_trimmed
-from swarmlet.node.networks import network_of, remembered_tables
+from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
+from swarmlet.node.memory import trim_periodically
+from swarmlet.node.networks import network_of, table_file
 from swarmlet.node.runtimes import start_cleanup
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.node.state.directory import Membership, StateDir
@@ -41,7 +41,7 @@ from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
-from swarmlet.util.task_set import cancel, to_the_end
+from swarmlet.util.task_set import cancel, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
@@ -64,7 +64,7 @@ class SwarmNode:
         config: DaemonConfig,
         state: StateDir,
         identity: Identity,
-        vault: KeyStore,
+        keystore: KeyStore,
         membership: Membership,
         runtime: Runtime,
         now: Callable[[], datetime],
@@ -74,9 +74,9 @@ class SwarmNode:
         """`failure` gets the error that keeps the node from going on."""
         self._config = replace(config, listen_addr=listen_address(membership, config))
         self._state = state
-        self._keeper = CertificateRenewer(
+        self._renewer = CertificateRenewer(
             identity=identity,
-            save=vault.save,
+            save=keystore.save,
             managers=lambda: self.membership.managers,
             own_authority=lambda: self.manager.certificate_authority if self.manager is not None else None,
             # Reports the new certificate to the leader, since a root rotation waits for that.
@@ -84,7 +84,7 @@ class SwarmNode:
             now=now,
             rng=rng,
         )
-        self.keystore = vault
+        self.keystore = keystore
         self.membership = membership
         self._is_unsaved = asyncio.Event()
         self._now = now
@@ -114,7 +114,7 @@ class SwarmNode:
         self._dial = Dialer(lambda: self.identity, AGENT_PROTOCOL)
         self._link = ManagerClient(
             membership.managers,
-            channel=lambda address: self._keeper.any_manager(self._from_here(address)),
+            channel=lambda address: self._renewer.any_manager(self._from_here(address)),
             dial=lambda peer, address, protocol: self._dial(peer, self._from_here(address), protocol),
             on_managers=self._managers_changed,
             rng=rng,
@@ -129,7 +129,7 @@ class SwarmNode:
             address=split_address(membership.advertise_addr)[0],
             boot_id=new_id(rng),
             journal=FileTaskStore(state.worker / "tasks"),
-            tables=remembered_tables(state, self.network.table_after_reboot),
+            tables=table_file(state, self.network.table_after_reboot),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
             standalone_containers=self.network.guests,
@@ -144,7 +144,7 @@ class SwarmNode:
     @property
     def identity(self) -> Identity:
         """The present one."""
-        return self._keeper.identity
+        return self._renewer.identity
 
     @property
     def is_connected(self) -> bool:
@@ -178,11 +178,11 @@ class SwarmNode:
             await self._start_manager()
         self._spawn(self._run_agent(), "agent")
         self._spawn(self._role.run(), "role")
-        self._spawn(self._keeper.run(), "certificate")
-        self._spawn(self._keep_saved(), "notes")
-        self._spawn(keep_trimmed(lambda: self.manager is None), "memory")
+        self._spawn(self._renewer.run(), "certificate")
+        self._spawn(self._save_managers_loop(), "notes")
+        self._spawn(trim_periodically(lambda: self.manager is None), "memory")
 
-    def tell(self, response: pb.SwarmInfoResponse) -> None:
+    def fill_info(self, response: pb.SwarmInfoResponse) -> None:
         """Adds this node's own information about itself and its swarm."""
         response.local_node_state = pb.LOCAL_NODE_STATE_ERROR if self.error else pb.LOCAL_NODE_STATE_ACTIVE
         response.error = self.error
@@ -190,7 +190,7 @@ class SwarmNode:
         response.cluster_id = self.identity.cluster_id
         response.node_addr = split_address(self.membership.advertise_addr)[0]
         response.session_transport = self._link.transport if self.is_connected else ""
-        self.network.tell(response)
+        self.network.fill_info(response)
         if self.agent.why_not_ready:
             response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
         if count := len(self.agent.unreachable_nodes):
@@ -215,7 +215,9 @@ class SwarmNode:
                 response.warnings.append(f"The last notification could not be posted: {notifications.error}")
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
             if leader is None:
-                response.warnings.extend(filter(None, [self.manager.no_leader().message, self._shut_out()]))
+                response.warnings.extend(
+                    filter(None, [self.manager.no_leader().message, self._certificate_error()])
+                )
         else:
             response.warnings.extend(filter(None, [self.without_managers()]))
             response.managers.extend(pb.ManagerAddress(address=a) for a in self.membership.managers)
@@ -246,10 +248,10 @@ class SwarmNode:
                 f'{error.message}: run "swarmlet swarm leave --force" on it, and then '
                 '"swarmlet swarm join" to let it join again as a new node'
             )
-            log.error("this node was removed from the swarm; its tasks are stopped", what_to_do=self.error)
+            log.error("this node was removed from the swarm; its tasks are stopped", remedy=self.error)
             manager, self.manager = self.manager, None
             if manager is not None:
-                await to_the_end(manager.stop())
+                await run_to_completion(manager.stop())
             await self.agent.remove_all_tasks()
             await self.network.clear()
 
@@ -267,7 +269,7 @@ class SwarmNode:
 
         try:
             others = [a for a in self.membership.managers if a != self.manager.address]
-            await leave_group(others, self.manager.raft, self._keeper.any_manager)
+            await leave_group(others, self.manager.raft, self._renewer.any_manager)
         except SwarmletError as error:
             log.warning("leaving the swarm without giving up this manager's vote", error=str(error))
             return left_behind_warning(self.manager.raft, error.message)
@@ -284,21 +286,23 @@ class SwarmNode:
         seconds = self._cut_off_seconds
         if seconds < CERTAIN_SECONDS:
             return ""
-        return self._shut_out() or no_response(self.membership.managers, seconds)
+        return self._certificate_error() or no_response(self.membership.managers, seconds)
 
-    def _shut_out(self) -> str:
-        """`way_back` if this node's certificate is not valid; empty otherwise.
+    def _certificate_error(self) -> str:
+        """`certificate_remedy` if this node's certificate is not valid; empty otherwise.
 
         Only after some time without a leader: a node that becomes leader renews its own certificate.
         """
-        return way_back(self.identity, self._now()) if self._cut_off_seconds >= CERTAIN_SECONDS else ""
+        return (
+            certificate_remedy(self.identity, self._now()) if self._cut_off_seconds >= CERTAIN_SECONDS else ""
+        )
 
     async def leave(self, *, force: bool) -> list[str]:
         """Gives up this node's vote, tasks and networks; returns warnings. Call `stop` afterwards.
 
         Raises FailedPrecondition, with nothing changed, if the engine does not answer, unless forced.
         """
-        away = await self._why_engine_is_away()
+        away = await self._engine_error()
         if away and not force:
             raise FailedPrecondition(
                 f"this node cannot remove its tasks, because its engine does not answer ({away}). Start the "
@@ -316,7 +320,7 @@ class SwarmNode:
                 await self.network.clear()
         return list(filter(None, warnings))
 
-    async def _why_engine_is_away(self) -> str:
+    async def _engine_error(self) -> str:
         try:
             async with asyncio.timeout(ENGINE_SECONDS):
                 await self._runtime.describe()
@@ -342,7 +346,7 @@ class SwarmNode:
     async def _prepare_role(self) -> None:
         # First, so that a node that cannot load it stays a worker by its certificate.
         await manager_loader.load()
-        await self._keeper.renew()
+        await self._renewer.renew()
 
     async def _start_manager(self) -> None:
         await manager_loader.load()
@@ -356,7 +360,7 @@ class SwarmNode:
             manager = Manager(
                 config=self._config,
                 state=self._state,
-                vault=self.keystore,
+                keystore=self.keystore,
                 just_locked=lambda: self._spawn(self._renew_locked(), "renew-locked"),
                 identity=lambda: self.identity,
                 advertise_addr=self.membership.advertise_addr,
@@ -392,7 +396,7 @@ class SwarmNode:
         async with self._role.changing:
             self.manager = None
             # The next manager on this node needs its ports and files.
-            await to_the_end(manager.stop())
+            await run_to_completion(manager.stop())
             # A demoted manager keeps nothing of the cluster's secrets.
             superseded = manager.raft.core.was_superseded
             while True:
@@ -407,14 +411,14 @@ class SwarmNode:
     async def _renew_locked(self) -> None:
         """Replaces the node's private key, which could be read on the disk until now."""
         try:
-            await self._keeper.renew()
+            await self._renewer.renew()
         except SwarmletError as error:
             log.warning("certificate not renewed after locking; retrying later", error=str(error))
 
     async def renew_expired(self) -> None:
         """For a leader: other nodes cannot connect until its certificate is valid. Raises SwarmletErrors."""
-        if self._keeper.is_expired:
-            await self._keeper.renew()
+        if self._renewer.is_expired:
+            await self._renewer.renew()
 
     async def join_as_manager(self) -> None:
         """Joins the raft group; raises the reason if that fails.
@@ -451,8 +455,8 @@ class SwarmNode:
                 if manager.raft.node_id in manager.raft.core.members:
                     # If the group was made anew, this log must be kept. Only a session tells that.
                     await self._has_had_session.wait()
-                    manager.raft.core.hear_of_generation(self._leader_generation)
-                manager.dismiss()
+                    manager.raft.core.observe_generation(self._leader_generation)
+                manager.stop_rejected()
                 return
             except SwarmletError as error:
                 log.warning("not accepted as a manager yet", error=str(error))
@@ -466,16 +470,16 @@ class SwarmNode:
             # This manager has moved to another address, and still found a majority.
             await manager.raft.add_member(member)
             return
-        known = [*manager.raft.where_the_others_are(), *self.membership.managers]
+        known = [*manager.raft.peer_addresses(), *self.membership.managers]
         others = [address for address in dict.fromkeys(known) if address not in ("", manager.address)]
-        await join_group(others, member, self._keeper.any_manager)
+        await join_group(others, member, self._renewer.any_manager)
 
     # ---- the managers' addresses
 
     def _managers_by_own_log(self) -> Sequence[str]:
         if self.manager is None:
             return ()
-        return (self.manager.address, *self.manager.raft.where_the_others_are())
+        return (self.manager.address, *self.manager.raft.peer_addresses())
 
     def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:
         addresses = tuple(m.address for m in managers)
@@ -488,14 +492,14 @@ class SwarmNode:
         self.membership = membership
         self._is_unsaved.set()
 
-    async def _keep_saved(self) -> None:
+    async def _save_managers_loop(self) -> None:
         """Saves the managers' addresses. Only the next start needs them: failures can wait."""
         while True:
             await self._is_unsaved.wait()
             self._is_unsaved.clear()
             try:
                 # Awaited even if cancelled: a node that leaves removes this file right after.
-                await to_the_end(asyncio.to_thread(self._state.save_membership, self.membership))
+                await run_to_completion(asyncio.to_thread(self._state.save_membership, self.membership))
             except OSError as error:
                 log.error("cannot save the list of managers", path=str(self._state.path), error=str(error))
                 await asyncio.sleep(SAVE_AGAIN_SECONDS)
@@ -503,7 +507,7 @@ class SwarmNode:
 
     def _session_changed(self, info: pb.SessionInfo) -> None:
         """Handles the leader's information about this node, at the start of a session and after changes."""
-        self._keeper.follow(info)
+        self._renewer.follow(info)
         if self.image_cleanup is not None and info.HasField("image_cleanup"):
             self.image_cleanup.configure(info.image_cleanup)
         self._leader_generation = info.generation
@@ -561,6 +565,6 @@ class RoleFollower:
             if self.certified() == pb.NODE_ROLE_MANAGER:
                 await self.begin_manager()
         except (SwarmletError, OSError) as error:
-            log.warning("role not changed yet", wanted=pb.NodeRole.Name(self._wanted), error=str(error))
+            log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self._wanted), error=str(error))
             return False
         return True

@@ -44,7 +44,7 @@ from swarmlet.raft.directory import LogDiverged
 from swarmlet.raft.follower import FollowerRole
 from swarmlet.raft.leader import LeaderRole
 from swarmlet.raft.state import DATA, LEADER, Outcome
-from swarmlet.raft.validation import objection
+from swarmlet.raft.validation import message_error
 from swarmlet.raft.wal import Entry
 
 APPLY_ENTRIES_MAX = 256
@@ -58,11 +58,11 @@ class Core(LeaderRole, FollowerRole):
     """One manager's protocol. Everything durable is in the journal and the snapshot given."""
 
     def receive(self, sender: str, message: pb.RaftMessage) -> None:
-        if (reason := objection(message, self.term)) is not None:
+        if (reason := message_error(message, self.term)) is not None:
             log.error("refused a message from a manager", sender=sender, reason=reason)
             return
         kind = message.WhichOneof("message")
-        if kind != "removed" and self._is_of_a_former_group(sender, message.generation):
+        if kind != "removed" and self._is_stale_generation(sender, message.generation):
             if self.leads:
                 self._note_contact(sender, message.sender_address)
                 self._send(sender, removed=pb.Removed())
@@ -91,7 +91,7 @@ class Core(LeaderRole, FollowerRole):
     def _on_leader_message(self, sender: str, message: pb.RaftMessage) -> None:
         """Raises LogDiverged: following this leader may drop the last copy of acknowledged entries."""
         if (index := self._first_contradiction(message)) is not None:
-            self.hear_of_generation(message.generation)
+            self.observe_generation(message.generation)
             if self.was_superseded:
                 return
             raise LogDiverged(
@@ -105,7 +105,7 @@ class Core(LeaderRole, FollowerRole):
         else:
             self._on_snapshot_chunk(sender, message.snapshot_chunk)
 
-    def _is_of_a_former_group(self, sender: str, generation: int) -> bool:
+    def _is_stale_generation(self, sender: str, generation: int) -> bool:
         # Learners and new members learn the group's generation later, from the log.
         is_known = sender in self.members or sender in self._learners
         return generation < self.generation and not is_known

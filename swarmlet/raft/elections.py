@@ -30,7 +30,7 @@ class Elections(EngineState):
         self._pre_vote_term = 0
         self._postpone_election()
 
-    def _hears_a_leader(self) -> bool:
+    def _has_live_leader(self) -> bool:
         if self.state == LEADER:
             return True
         return (
@@ -63,7 +63,7 @@ class Elections(EngineState):
             log.warning(
                 "this manager waits for one that has all entries that the last leader had confirmed",
                 last_entry=self.last_index,
-                confirmed=self._committed_there,
+                commit_index=self._committed_there,
             )
         if self.state == CANDIDATE:
             self.state = FOLLOWER
@@ -100,18 +100,18 @@ class Elections(EngineState):
 
     def _on_request_vote(self, sender: str, term: int, address: str, request: pb.RequestVote) -> None:
         self._note_contact(sender, address)
-        if sender not in self.members and self._has_voted_out(sender):
+        if sender not in self.members and self._is_known_non_member(sender):
             self._send(sender, removed=pb.Removed())
             return
         is_current = self._may_have_all(request.last_log_term, request.last_log_index)
         if request.pre_vote:
-            granted = term > self.term and is_current and not self._hears_a_leader()
+            granted = term > self.term and is_current and not self._has_live_leader()
             reply = pb.VoteReply(pre_vote=True, granted=granted, leader=self._known_leader())
             response = pb.RaftMessage(term=term if granted else self.term, vote_reply=reply)
             self._send_message(sender, response, True)
             return
         if term > self.term:
-            if self._hears_a_leader() and not request.transfer:
+            if self._has_live_leader() and not request.transfer:
                 return
             self._become_follower(term, None)
         may_vote = term == self.term and self.state == FOLLOWER and self.voted_for in (None, sender)
@@ -142,7 +142,7 @@ class Elections(EngineState):
         address = self._own_address if leader == self.node_id else self.peers[leader]
         return pb.RaftMember(node_id=leader, address=address)
 
-    def _has_voted_out(self, sender: str) -> bool:
+    def _is_known_non_member(self, sender: str) -> bool:
         """Whether this leader knows for certain that `sender` is no member and is not becoming one."""
         return (
             self.leads and sender not in self._learners and self._configurations[-1][0] <= self.commit_index
@@ -155,11 +155,11 @@ class Elections(EngineState):
         # If it was added again in the same term, it hears the leader and asks for no votes: the message
         # then answers a request that it sent before.
         is_asking = self._pre_vote_term > 0 or self.state == CANDIDATE
-        self.hear_of_generation(generation)
+        self.observe_generation(generation)
         if is_of_now and is_asking:
             self.was_removed = True
 
-    def hear_of_generation(self, generation: int) -> None:
+    def observe_generation(self, generation: int) -> None:
         """Call when this manager hears, outside of the protocol, that it is not part of a newer group."""
         if generation > self.generation:
             self.was_superseded = self.was_removed = True

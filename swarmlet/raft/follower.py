@@ -129,10 +129,10 @@ class FollowerRole(Elections):
         reply = pb.SnapshotReply(last_index=incoming.last_index, next_offset=incoming.size, round=round_)
         self._send(incoming.sender, snapshot_reply=reply)
 
-    def install(self, sender: str, snapshot: Snapshot, take_up: Callable[[], None]) -> None:
+    def install(self, sender: str, snapshot: Snapshot, install_state: Callable[[], None]) -> None:
         """Installs a verified snapshot that is already on disk.
 
-        `take_up` replaces the state machine's state by that of the snapshot.
+        `install_state` replaces the state machine's state by that of the snapshot.
         """
         if self._incoming is not None and self._incoming.last_index <= snapshot.last_index:
             # If another leader has begun to send a newer one, that transfer continues.
@@ -146,7 +146,7 @@ class FollowerRole(Elections):
         else:
             self._journal.clear()
             self._journal.add(NOOP, snapshot.last_index, snapshot.last_term)
-        take_up()
+        install_state()
         self.applied_index = snapshot.last_index
         self._set_commit(snapshot.last_index)
         self._snapshot_index = snapshot.last_index

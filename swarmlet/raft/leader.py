@@ -106,8 +106,8 @@ class LeaderRole(Elections):
             return
         self._transfers.pop(peer, None)
         flight = self._flights.setdefault(peer, Inflights())
-        must_speak = True
-        while must_speak or (next_index <= self.last_index and flight.bytes < IN_FLIGHT_BYTES_MAX):
+        must_send = True
+        while must_send or (next_index <= self.last_index and flight.bytes < IN_FLIGHT_BYTES_MAX):
             place = next_index, flight.bytes < IN_FLIGHT_BYTES_MAX
             known = self._appends.get(place)
             if known is None:
@@ -117,7 +117,7 @@ class LeaderRole(Elections):
             if message.append_entries.entries:
                 next_index += len(message.append_entries.entries)
                 flight.sent(next_index - 1, size)
-            must_speak = False
+            must_send = False
         self.next_index[peer] = next_index
 
     def _append_at(self, next_index: int, has_capacity: bool) -> tuple[pb.RaftMessage, int]:
@@ -160,7 +160,7 @@ class LeaderRole(Elections):
     def _on_append_reply(self, sender: str, reply: pb.AppendReply) -> None:
         if self.state != LEADER or sender not in self.match_index:
             return
-        self._heard_from(sender, reply.round)
+        self._record_response(sender, reply.round)
         match, next_ = self.match_index, self.next_index
         if reply.success:
             if reply.next_index - 1 <= self.last_index:
@@ -180,7 +180,7 @@ class LeaderRole(Elections):
         if next_[sender] <= self.last_index:
             self._replicate_now = True
 
-    def _heard_from(self, peer: str, round_: int) -> None:
+    def _record_response(self, peer: str, round_: int) -> None:
         self.heard_at[peer] = self.now()
         # An answer to a round that has not begun proves nothing about it.
         confirmed = min(round_, self._round)
@@ -235,7 +235,7 @@ class LeaderRole(Elections):
     def _on_snapshot_reply(self, sender: str, reply: pb.SnapshotReply) -> None:
         if self.state != LEADER or sender not in self.match_index:
             return
-        self._heard_from(sender, reply.round)
+        self._record_response(sender, reply.round)
         transfer = self._transfers.get(sender)
         if transfer is None or transfer.last_index != reply.last_index:
             return

@@ -28,7 +28,7 @@ def keeps_majority(remaining: frozenset[str], reached: frozenset[str]) -> bool:
     return len(remaining & reached) >= len(remaining) // 2 + 1
 
 
-def meaning_of_a_loss(managers: int) -> str:
+def fault_tolerance_warning(managers: int) -> str:
     """A warning if there is one manager, or an even number of them; empty otherwise.
 
     An even number tolerates no more failures than one manager fewer.
@@ -66,13 +66,13 @@ class MembershipChanges:
             return
         try:
             if known_address is None:
-                await self._bring_up_to_date(member)
+                await self._catch_up(member)
             # A member with a new address is reached, and brought up to date, after the change.
             await self._change(pb.MembershipChange.ADD, member)
         finally:
             self.on_core(lambda: self.core.drop_learner(member.node_id))
 
-    async def _bring_up_to_date(self, member: pb.RaftMember) -> None:
+    async def _catch_up(self, member: pb.RaftMember) -> None:
         self.on_core(lambda: self.core.add_learner(member))
         loop = asyncio.get_running_loop()
         began = loop.time()

@@ -169,10 +169,10 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        return self.core.leads and not self._is_stopped and not self._is_deposed_by_its_disk
+        return self.core.leads and not self._is_stopped and not self._must_step_down_for_disk
 
     @property
-    def _is_deposed_by_its_disk(self) -> bool:
+    def _must_step_down_for_disk(self) -> bool:
         # A single manager keeps the lead, since no other can take over.
         return self._disk.is_hanging and len(self.core.members) > 1
 
@@ -192,7 +192,7 @@ class RaftNode:
     @property
     def leader(self) -> pb.RaftMember | None:
         leader_id = self.core.leader_id
-        if leader_id is None or (leader_id == self.node_id and self._is_deposed_by_its_disk):
+        if leader_id is None or (leader_id == self.node_id and self._must_step_down_for_disk):
             return None
         address = self.core.members.get(leader_id) or self.core.peers.get(leader_id, "")
         # A leader that is no member by this log may be known here before its address is.
@@ -208,7 +208,7 @@ class RaftNode:
     def members(self) -> Sequence[pb.RaftMember]:
         return [pb.RaftMember(node_id=k, address=v) for k, v in self.core.members.items()]
 
-    def where_the_others_are(self) -> Sequence[str]:
+    def peer_addresses(self) -> Sequence[str]:
         """Addresses of the managers that this one keeps connections to, the leader's first."""
         peers = dict(self.core.peers)
         leader = peers.pop(self.core.leader_id or "", "")
@@ -219,7 +219,7 @@ class RaftNode:
 
         Ends `run` if this manager's group is older; otherwise nothing happens.
         """
-        self._on_core(lambda: self.core.hear_of_generation(generation))
+        self._on_core(lambda: self.core.observe_generation(generation))
 
     def reachable(self) -> frozenset[str]:
         return self.core.answering() if self.core.state == LEADER else frozenset()
@@ -308,7 +308,7 @@ class RaftNode:
     # ---- PeerEvents
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
-        self._contact.heard(peer, self.core.now())
+        self._contact.record_contact(peer, self.core.now())
         if self._is_idle and self.core.is_response_only(message):
             # No caller waits for it, and a round would cost more than handling it at once.
             self.core.receive(peer, message)
@@ -432,7 +432,7 @@ class RaftNode:
         leader_id = self.core.leader_id
         self._contact.leader_is(leader_id, self.core.now())
         self._waiters.round_done((self.is_leader, leader_id, self.core.term), self._not_leader)
-        self._snapshot_manager.begin_what_is_due()
+        self._snapshot_manager.start_due_work()
         assert self._ended is not None
         if self.core.was_removed:
             self._ended.set_result(None)
@@ -452,10 +452,10 @@ class RaftNode:
         if due < self._alarm_at:
             if self._alarm is not None:
                 self._alarm.cancel()
-            self._alarm = self._loop.call_later(max(0.0, due - self.core.now()), self._ring)
+            self._alarm = self._loop.call_later(max(0.0, due - self.core.now()), self._on_timer)
             self._alarm_at = due
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._alarm, self._alarm_at = None, float("inf")
         if self.core.deadline() <= self.core.now():
             self._wake()
@@ -518,7 +518,7 @@ class RaftNode:
 
         self._proposals.append((command, finish))
         self._wake()
-        limit = self._loop.call_later(PROPOSE_TIMEOUT_SECONDS, _give_up, done)
+        limit = self._loop.call_later(PROPOSE_TIMEOUT_SECONDS, _time_out, done)
         began = time.perf_counter()
         try:
             result = await done
@@ -565,6 +565,6 @@ class RaftNode:
         self._files.journal.close()
 
 
-def _give_up(done: asyncio.Future[object]) -> None:
+def _time_out(done: asyncio.Future[object]) -> None:
     if not done.done():
         done.set_exception(UnknownOutcome("the managers did not confirm the write in time"))

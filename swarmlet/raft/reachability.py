@@ -22,7 +22,7 @@ class Reachability:
         self._heard_at: dict[str, float] = {}
         self._leaderless_since: float | None = None
 
-    def heard(self, peer: str, now: float) -> None:
+    def record_contact(self, peer: str, now: float) -> None:
         self._heard_at[peer] = now
 
     def connected(self, peer: str, now: float) -> None:

@@ -25,7 +25,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
-from swarmlet.util.files import BREATH_BYTES, AtomicFile, let_others_run, remove_leftovers
+from swarmlet.util.files import BREATH_BYTES, AtomicFile, remove_leftovers, yield_gil
 
 FILE_MAGIC = b"SWSNAP\x00\x02"
 STREAM_MAGIC = b"SWSTRM\x00\x01"
@@ -205,7 +205,7 @@ class SnapshotWriter:
         self._bytes_in_one_breath += len(data)
         if self._bytes_in_one_breath >= BREATH_BYTES:
             self._bytes_in_one_breath = 0
-            let_others_run()
+            yield_gil()
         self._buffer += data
         # One byte is held back: which piece is the last must be known when it is sealed.
         while len(self._buffer) > PIECE_BYTES:
@@ -222,9 +222,9 @@ class SnapshotWriter:
         """Reads the finished file. Raises SnapshotCorrupt."""
         return SnapshotReader(self._file.descriptor(), self._place, KeyRing(self.seal.key))
 
-    def take_place(self) -> None:
+    def commit(self) -> None:
         """Durable on return."""
-        self._file.take_place()
+        self._file.commit()
 
     def discard(self) -> None:
         """Safe to call at any time, also again."""
@@ -270,7 +270,7 @@ class SnapshotFile:
     def keep(self, writer: SnapshotWriter) -> None:
         """Makes a finished file the snapshot, sealed with the current key. Raises OSError."""
         if writer.seal.key.id == self._keys.current.id:
-            writer.take_place()
+            writer.commit()
             return
         try:
             self._write(writer.reader().pieces())
@@ -292,6 +292,6 @@ class SnapshotFile:
             for part in parts:
                 writer.write(part)
             writer.finish()
-            writer.take_place()
+            writer.commit()
         finally:
             writer.discard()

@@ -21,7 +21,7 @@ from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.snapshot import Snapshot, SnapshotCorrupt, SnapshotSource, SnapshotWriter, encoded
 from swarmlet.raft.state import IncomingSnapshot, RaftSettings, SnapshotTransfer
-from swarmlet.raft.validation import snapshot_objection
+from swarmlet.raft.validation import snapshot_error
 from swarmlet.raft.worker import Worker
 from swarmlet.util.task_set import TaskSet
 
@@ -65,7 +65,7 @@ class SnapshotManager:
     def __post_init__(self) -> None:
         self._kept = self.files.snapshot.last_index if self.files.snapshot is not None else 0
 
-    def begin_what_is_due(self) -> None:
+    def start_due_work(self) -> None:
         """Called once per round."""
         takes = self._taking is None and self.core.snapshot_is_due()
         rewrites = self._rewriting is None and self.files.journal.may_shrink
@@ -94,9 +94,9 @@ class SnapshotManager:
         except Exception as error:
             # The log grows until a snapshot can be written again, for example once the disk has space.
             if isinstance(error, OSError):
-                log.error("cannot write a snapshot", error=str(error), again_in_seconds=RETRY_SECONDS)
+                log.error("cannot write a snapshot", error=str(error), retry_seconds=RETRY_SECONDS)
             else:
-                log.exception("cannot write a snapshot", again_in_seconds=RETRY_SECONDS)
+                log.exception("cannot write a snapshot", retry_seconds=RETRY_SECONDS)
             self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
         else:
             self.on_core(lambda: self.core.finish_snapshot(covered.last_index))
@@ -134,7 +134,7 @@ class SnapshotManager:
                 await self.files_thread.run(rewrite.write)
             except OSError as error:
                 await self._in_round(lambda: journal.abandon_rewrite(rewrite))
-                log.error("cannot shorten the journal", error=str(error), again_in_seconds=RETRY_SECONDS)
+                log.error("cannot shorten the journal", error=str(error), retry_seconds=RETRY_SECONDS)
                 self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
                 return error
             await self._in_round(lambda: journal.finish_rewrite(rewrite))
@@ -248,7 +248,7 @@ class SnapshotManager:
         """Reads all of it into a state beside the one in use. Raises SnapshotCorrupt, ValueError, OSError."""
         await self.transfer_thread.run(writer.finish)
         reader = writer.reader()
-        reason = snapshot_objection(reader.snapshot, incoming.last_index, incoming.last_term)
+        reason = snapshot_error(reader.snapshot, incoming.last_index, incoming.last_term)
         if reason is not None:
             raise SnapshotCorrupt(f"the snapshot from manager {incoming.sender} is refused: {reason}")
         restoring = self.machine.begin_restore(reader.snapshot.last_index)

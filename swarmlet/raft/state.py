@@ -432,11 +432,11 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._configurations = [covered, *(c for c in self._configurations if c[0] > last_index)]
         # A follower that is being sent a snapshot also needs the entries after it.
         desired = min((t.last_index for t in self._transfers.values()), default=last_index)
-        keep_from = min(self._worth_keeping_from(last_index), desired)
+        keep_from = min(self._first_retained_index(last_index), desired)
         keep_from = max(self._journal[0][1], keep_from, last_index - ENTRIES_FOR_TRANSFERS_MAX)
         self._journal.forget_before(keep_from)
 
-    def _worth_keeping_from(self, last_index: int) -> int:
+    def _first_retained_index(self, last_index: int) -> int:
         """The first entry to keep: from there on, sending the log is cheaper than the snapshot."""
         index, size = last_index, 0
         while index > last_index - self._settings.slow_follower_entries:

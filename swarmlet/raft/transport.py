@@ -231,9 +231,9 @@ class _Stream(Connection):
         if capacity is not None and self.is_open and not self._is_waiting:
             self._is_waiting = True
             self._transport.pause_reading()
-            capacity.add_done_callback(self._go_on)
+            capacity.add_done_callback(self._resume_reading)
 
-    def _go_on(self, _: asyncio.Future[None]) -> None:
+    def _resume_reading(self, _: asyncio.Future[None]) -> None:
         self._is_waiting = False
         if self.is_open:
             self._transport.resume_reading()

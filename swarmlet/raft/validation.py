@@ -25,7 +25,7 @@ FIRST_INDEX_CHECKED = 2
 """No manager lacks the first entry: every log begins with it."""
 
 
-def objection(message: pb.RaftMessage, own_term: int) -> str | None:
+def message_error(message: pb.RaftMessage, own_term: int) -> str | None:
     """What is wrong with a message from any sender; None when nothing is."""
     if message.term > own_term + TERM_LEAD_MAX:
         return f"term {message.term} is too far ahead of {own_term}"
@@ -35,7 +35,7 @@ def objection(message: pb.RaftMessage, own_term: int) -> str | None:
         case None:
             return "this version does not know its type"
         case "append_entries":
-            return _append_objection(message.append_entries, message.term)
+            return _append_error(message.append_entries, message.term)
         case "append_reply" if message.append_reply.reset:
             desired = message.append_reply.next_index
             return "it asks for the beginning of the log" if desired < FIRST_INDEX_CHECKED else None
@@ -50,7 +50,7 @@ def objection(message: pb.RaftMessage, own_term: int) -> str | None:
     return None
 
 
-def snapshot_objection(snapshot: Snapshot, last_index: int, last_term: int) -> str | None:
+def snapshot_error(snapshot: Snapshot, last_index: int, last_term: int) -> str | None:
     """What is wrong with a snapshot that was announced to end at this entry; None when nothing is."""
     if (snapshot.last_index, snapshot.last_term) != (last_index, last_term):
         return f"it ends at entry {snapshot.last_index}, but {last_index} was announced"
@@ -59,7 +59,7 @@ def snapshot_objection(snapshot: Snapshot, last_index: int, last_term: int) -> s
     return "the generation of its group is invalid" if snapshot.generation > NUMBER_MAX else None
 
 
-def _append_objection(append: pb.AppendEntries, term: int) -> str | None:
+def _append_error(append: pb.AppendEntries, term: int) -> str | None:
     index, entry_term = append.prev_index, append.prev_term
     if index + len(append.entries) > NUMBER_MAX:
         return "its entries have impossible indices"

@@ -40,7 +40,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
 from swarmlet.raft.watermark import Watermark, WatermarkFile
-from swarmlet.util.files import AtomicFile, let_others_run, pwrite_all, remove_leftovers, replace_file
+from swarmlet.util.files import AtomicFile, pwrite_all, remove_leftovers, replace_file, yield_gil
 
 FILE_MAGIC = b"SWJRNL\x00\x02"
 _FRAME_MAGIC = 0x53574A46
@@ -231,7 +231,7 @@ class Journal:
 
     def _switch(self, rewrite: JournalRewrite) -> None:
         old = self._fd
-        self._fd, self._seal, self._sequence = rewrite.take_place(), rewrite.seal, rewrite.sequence
+        self._fd, self._seal, self._sequence = rewrite.commit(), rewrite.seal, rewrite.sequence
         self._end = self._file_bytes = os.fstat(self._fd).st_size
         self._rewrite = None
         os.close(old)
@@ -356,7 +356,7 @@ class Journal:
                 path=str(self._path),
                 offset=self._end,
                 last_entry=self._last_index,
-                kept_in=str(kept),
+                saved_to=str(kept),
             )
             os.ftruncate(self._fd, self._end)
             self._file_bytes = self._end
@@ -473,7 +473,7 @@ class JournalRewrite:
             size += len(record)
             if size >= REWRITE_FRAME_BYTES:
                 self._write_frame(payload)
-                let_others_run()
+                yield_gil()
                 payload, size = [], 0
         self._write_frame(payload)
         self._write_frame([])
@@ -487,12 +487,12 @@ class JournalRewrite:
             assert self._file is not None
             self._file.sync()
 
-    def take_place(self) -> int:
+    def commit(self) -> int:
         """Returns the descriptor of what is now the journal's file."""
         assert self._file is not None
         descriptor = self._file.descriptor()
         try:
-            self._file.take_place()
+            self._file.commit()
         except OSError:
             os.close(descriptor)
             raise

@@ -29,7 +29,7 @@ class Worker:
         """What `call` returns or raises. It is finished even when the waiting for it is cancelled."""
         done: asyncio.Future[R] = self._loop.create_future()
 
-        def tell(result: R, error: BaseException | None) -> None:
+        def resolve(result: R, error: BaseException | None) -> None:
             if done.done():
                 return
             if error is None:
@@ -37,7 +37,7 @@ class Worker:
             else:
                 done.set_exception(error)
 
-        self._jobs.put((call, tell))
+        self._jobs.put((call, resolve))
         return await done
 
     def begin(self, call: Callable[[], object], then: Callable[[BaseException | None], None]) -> None:

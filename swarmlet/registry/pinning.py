@@ -37,7 +37,7 @@ class PinnedImage:
         return pb.ResolvedImage(**vars(self))
 
     @property
-    def is_turned_down(self) -> bool:
+    def may_need_login(self) -> bool:
         """Whether a login may help. Some registries say "not found" in place of "denied"."""
         return bool(self.reason) and not self.is_unreachable
 
@@ -50,7 +50,7 @@ class PinnedImage:
         """The result of this lookup and one with another login: the one that says more about the image."""
         return self if retried.is_denied or retried.is_unreachable else retried
 
-    def put_into(self, task: pb.TaskSpec) -> None:
+    def apply_to(self, task: pb.TaskSpec) -> None:
         """Platforms of the image before would keep the task from nodes that run this one."""
         task.container_spec.image = self.name
         if task.placement.platforms or self.platforms:

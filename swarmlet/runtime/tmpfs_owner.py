@@ -35,7 +35,7 @@ def remove_all(state: Path) -> None:
         _remove(base / _name_of(state))
 
 
-def tidy(state: Path) -> None:
+def remove_dangling_links(state: Path) -> None:
     """Removes links without files, when the daemon ends."""
     for base in memory_directories():
         link = base / _name_of(state)

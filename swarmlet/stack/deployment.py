@@ -97,7 +97,7 @@ class Deployment:
             if change.key not in postponed:
                 await self._deploy(change)
         while self.pending:
-            await self._deploy_what_can(postponed)
+            await self._deploy_next(postponed)
         await self._finish_moves()
 
     def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
@@ -116,14 +116,16 @@ class Deployment:
                 continue
             # A second update would end its own rollout's chance to roll back.
             await self._progress.wait(partial(self._is_decided, [change.key]))
-            if not self._obstacle([change.key]) and await self._may_give_up_routes(change.current, targets):
+            if not self._failed_dependency([change.key]) and await self._may_give_up_routes(
+                change.current, targets
+            ):
                 with _failing_to(f"update service {change.spec.name}"):
                     await self._update(self._spec_of(change), change.current)
 
     async def _may_give_up_routes(self, service: pb.Service, targets: Sequence[str]) -> bool:
         """Waits for the new owners of a service's routes, and returns whether they have come up."""
         await self._progress.wait(partial(self._is_decided, targets))
-        if obstacle := self._obstacle(targets):
+        if obstacle := self._failed_dependency(targets):
             self.refused[service.id] = f"service {service.spec.name} keeps its routes: their move {obstacle}"
         return not obstacle
 
@@ -160,20 +162,20 @@ class Deployment:
             )
         return str(getattr(response, kind).id)
 
-    async def _deploy_what_can(self, needs: Mapping[str, Sequence[str]]) -> None:
+    async def _deploy_next(self, needs: Mapping[str, Sequence[str]]) -> None:
         """Waits until the needs of a pending service are met, or cannot be."""
         await self._progress.wait(lambda: any(self._is_decided(needs[key]) for key in self.pending))
         for key, change in list(self.pending.items()):
-            if obstacle := self._obstacle(needs[key]):
+            if obstacle := self._failed_dependency(needs[key]):
                 self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
                 del self.pending[key]
             elif self._is_decided(needs[key]):
                 await self._deploy(change)
 
     def _is_decided(self, needs: Sequence[str]) -> bool:
-        return bool(self._obstacle(needs)) or all(map(self._progress.is_up, needs))
+        return bool(self._failed_dependency(needs)) or all(map(self._progress.is_up, needs))
 
-    def _obstacle(self, needs: Sequence[str]) -> str:
+    def _failed_dependency(self, needs: Sequence[str]) -> str:
         """Names one of the services that will not run; empty if there is none."""
         for need in needs:
             reason = "" if need in self.refused else self._progress.failure(need)

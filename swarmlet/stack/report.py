@@ -23,7 +23,7 @@ def as_text(preview: Preview) -> list[str]:
     lines = []
     for change in preview.changes:
         lines.append(f"{_SIGNS[change.action]} {headline(change)}")
-        details = [*_settings(change), *change.lines, tasks_in_words(change), *unplaced_in_words(change)]
+        details = [*_settings(change), *change.lines, describe_tasks(change), *describe_unplaced(change)]
         lines += [f"    {text}" for text in details if text]
     counts = Counter(change.action for change in preview.changes)
     totals = ", ".join(f"{counts[action]} to {action}" for action in _SIGNS if counts[action])
@@ -54,7 +54,7 @@ def shown_settings(change: Change) -> list[Difference]:
     return [each for each in change.settings if each.path != repeated]
 
 
-def tasks_in_words(change: Change) -> str:
+def describe_tasks(change: Change) -> str:
     if change.tasks is None:
         return ""
     counts = _counts(change)
@@ -65,7 +65,7 @@ def tasks_in_words(change: Change) -> str:
     return f"Tasks: {', '.join(f'{n} {word.lower()}' for word, n in counts.items() if n)}{gates}"
 
 
-def unplaced_in_words(change: Change) -> Iterator[str]:
+def describe_unplaced(change: Change) -> Iterator[str]:
     for each in change.unplaced or ():
         tasks = {0: "It", 1: "1 task"}.get(each.tasks, f"{each.tasks} tasks")
         yield f"{tasks} would find no node: {each.reason}"

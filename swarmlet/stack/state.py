@@ -11,7 +11,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.spec import password_secrets
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.references import versions_of
-from swarmlet.stack.tasks import has_failed_for_good
+from swarmlet.stack.tasks import has_failed_permanently
 
 
 class Cluster(Protocol):
@@ -128,7 +128,7 @@ async def _failed(cluster: Cluster, stack: Stack, services: Mapping[str, pb.Serv
     if tasks:
         for task in (await cluster("list_tasks", filters=[pb.Filter(key="service", values=tasks)])).tasks:
             tasks[task.service_id].append(task)
-    return {name for name, s in services.items() if s.id in tasks and has_failed_for_good(s, tasks[s.id])}
+    return {name for name, s in services.items() if s.id in tasks and has_failed_permanently(s, tasks[s.id])}
 
 
 async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | pb.ConfigSpec) -> bool:

@@ -84,7 +84,7 @@ def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
     return [(slot, "") for slot in range(1, number + 1)]
 
 
-def has_failed_for_good(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
+def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
     """Whether a job, or a service that runs once, has a task that has failed and is not restarted."""
     if schedule_of(service.spec.mode) is not None:
         return False
@@ -116,12 +116,12 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
     """Each with the task that counts: one that fits the new spec, or the last of a slot that has ended."""
 
-    def merit(task: pb.Task) -> tuple[bool, bool, int, int]:
+    def rank(task: pb.Task) -> tuple[bool, bool, int, int]:
         is_up = is_desired_up(task)
         is_current = is_up and not revision.is_outdated(task)
         return is_up, is_current, task.spec_version.index, task.created_at.ToNanoseconds()
 
-    best = {slot_of(task): task for task in sorted(tasks, key=merit)}
+    best = {slot_of(task): task for task in sorted(tasks, key=rank)}
     return {slot: task for slot, task in sorted(best.items()) if is_desired_up(task) or _is_given_up(task)}
 
 

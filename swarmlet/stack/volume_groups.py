@@ -40,7 +40,9 @@ def plan_claims(
             )
         if all(each == names for each in used) or (not holders and set.intersection(*used)):
             continue  # the first task's choice holds for all
-        candidates = [node for node in nodes if (node.id in holders if holders else _suits(node, group))]
+        candidates = [
+            node for node in nodes if (node.id in holders if holders else _is_eligible(node, group))
+        ]
         if candidates:
             node = min(candidates, key=lambda node: (load[node.id], node.id))
             claims |= dict.fromkeys(sorted(names - known), node)
@@ -69,7 +71,7 @@ def _groups(specs: Iterable[pb.ServiceSpec]) -> list[list[pb.ServiceSpec]]:
     return [members for _, members in groups]
 
 
-def _suits(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
+def _is_eligible(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
     return (
         node.status.state == pb.NODE_STATE_READY
         and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE

@@ -57,12 +57,12 @@ def _records(objects: Iterable[StoredObject], operations: Iterable[tuple[str, in
 class Restoring:
     """Tables that are built beside those in use. Implements `consensus.Restoring`.
 
-    `take_up` exchanges their contents for those in use; `feature_level` is the highest that this manager
+    `install_state` exchanges their contents for those in use; `feature_level` is the highest this manager
     accepts.
     """
 
-    def __init__(self, take_up: Callable[[Tables, dict[str, int]], None], feature_level: int) -> None:
-        self._take_up = take_up
+    def __init__(self, install_state: Callable[[Tables, dict[str, int]], None], feature_level: int) -> None:
+        self._install = install_state
         self._feature_level = feature_level
         self._tables = Tables()
         self._operations: dict[str, int] = {}
@@ -82,7 +82,7 @@ class Restoring:
         """Raises ValueError, with nothing changed, when the last object is incomplete."""
         if self._unread:
             raise ValueError("not a snapshot of the store: it ends within an object")
-        self._take_up(self._tables, self._operations)
+        self._install(self._tables, self._operations)
 
     def free_some(self) -> bool:
         return any(table.forget_some(FREED_AT_ONCE) for table in self._tables.all_tables())

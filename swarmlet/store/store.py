@@ -65,7 +65,7 @@ class Store:
         self.annotate: Callable[[Transaction, pb.Transaction], None] = lambda _transaction, _entry: None
         """Adds to a transaction's log entry what the history keeps of it. Set by `control`."""
         self.applied_index = 0
-        self.pacer = TimeSlicer()
+        self.time_slicer = TimeSlicer()
         """For long computations on this state."""
         self.transactions = 0
         """Committed for callers on this manager."""
@@ -162,7 +162,7 @@ class Store:
             # A smaller group after each conflict: it collides with fewer changes of others.
             units_max = max(1, CHANGES_MAX >> attempt) if attempt else len(units)
             group = islice(units, start, start + units_max)
-            transaction, taken = await self.pacer.run(partial(self._fill_transaction, group))
+            transaction, taken = await self.time_slicer.run(partial(self._fill_transaction, group))
             if not (changes := transaction.changes):
                 return 0, taken
             try:
@@ -345,14 +345,14 @@ class Store:
     def begin_restore(self, index: int) -> Restoring:
         """Implements `consensus.StateMachine`; at the end watchers are told to start over."""
 
-        def take_up(tables: Tables, operations: dict[str, int]) -> None:
+        def install(tables: Tables, operations: dict[str, int]) -> None:
             self.view.exchange(tables)
             self._operations = operations
             self.applied_index = index
             for listener in self._listeners:
                 listener.overflow()
 
-        return Restoring(take_up, self._feature_level)
+        return Restoring(install, self._feature_level)
 
     def restore(self, index: int, data: bytes) -> None:
         """Replaces everything by a snapshot, at once. Raises as `Restoring`, with nothing changed."""

@@ -50,11 +50,11 @@ class TimeSlicer:
         """Like `run`, but without waiting for the result; exceptions are logged."""
         if not self._pieces:
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._turn, loop)
+            loop.call_soon(self._run_slice, loop)
         # In the caller's context, which has the author of its changes: one turn serves many callers.
         self._pieces.append(partial(copy_context().run, compute))
 
-    def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_slice(self, loop: asyncio.AbstractEventLoop) -> None:
         end = loop.time() + SHARED_SECONDS
         while self._pieces:
             try:
@@ -68,4 +68,4 @@ class TimeSlicer:
             if loop.time() >= end:
                 break
         if self._pieces:
-            loop.call_soon(self._turn, loop)
+            loop.call_soon(self._run_slice, loop)

@@ -111,7 +111,7 @@ def overfull_slots(tables: Tables, slots: Iterable[SlotKey], desired_max: int) -
             yield f"{len(desired)} tasks of service {service_id} should run {place}: {', '.join(desired)}"
 
 
-def loose_ends(tables: Tables) -> Iterator[str]:
+def dangling_references(tables: Tables) -> Iterator[str]:
     """References to removed objects: normal for a moment, until the leader has cleaned up."""
     for task in tables.tasks:
         if taskstate.is_terminal(task.status.state):

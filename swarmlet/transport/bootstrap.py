@@ -47,7 +47,7 @@ from swarmlet.ca import tokens
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.transport.addresses import DEFAULT_PORT, join_address, plain_host, split_address
-from swarmlet.transport.tls import Acceptor, first_connected, rotating_server_context, strangers_context
+from swarmlet.transport.tls import Acceptor, anonymous_context, first_connected, rotating_server_context
 from swarmlet.util.task_set import TaskSet
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ class BootstrapServer:
         self._loading = TaskSet()
         admit = admit or {}
         context = rotating_server_context(identity_source, list(admit))
-        self._acceptor = Acceptor(lambda: _AlpnRouter(self._accept_stranger, admit), context)
+        self._acceptor = Acceptor(lambda: _AlpnRouter(self._accept_anonymous, admit), context)
 
     async def start(self, host: str, port: int) -> int:
         """Listens on one more port, and returns it (useful for 0). Raises Unavailable when it is taken."""
@@ -143,18 +143,18 @@ class BootstrapServer:
         if self._http is not None:
             await self._http.stop()
 
-    def _accept_stranger(self, transport: asyncio.Transport) -> None:
+    def _accept_anonymous(self, transport: asyncio.Transport) -> None:
         transport.pause_reading()
-        self._loading.begin(self._serve_stranger(transport))
+        self._loading.begin(self._serve_anonymous(transport))
 
-    async def _serve_stranger(self, transport: asyncio.Transport) -> None:
+    async def _serve_anonymous(self, transport: asyncio.Transport) -> None:
         try:
             http = await self._http_server()
         except BaseException:
             transport.abort()
             raise
         if not transport.is_closing():
-            _hand_over(transport, http.protocol())
+            _switch_protocol(transport, http.protocol())
             transport.resume_reading()
 
     async def _http_server(self) -> HttpServer:
@@ -217,10 +217,10 @@ class _AlpnRouter(asyncio.Protocol):
             # Not closed: that would wait for the other side to agree.
             transport.abort()
             return
-        _hand_over(transport, protocol)
+        _switch_protocol(transport, protocol)
 
 
-def _hand_over(transport: asyncio.Transport, protocol: asyncio.Protocol) -> None:
+def _switch_protocol(transport: asyncio.Transport, protocol: asyncio.Protocol) -> None:
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
 
@@ -265,7 +265,7 @@ async def join(
                 feature_level=FEATURE_LEVEL,
             )
             response = await client.call(
-                CERTIFICATE_PATH, strangers_context(root_pem), pb.IssueCertificateResponse, request
+                CERTIFICATE_PATH, anonymous_context(root_pem), pb.IssueCertificateResponse, request
             )
     except TimeoutError as error:
         raise Unavailable(

@@ -13,7 +13,7 @@ ENDED = "the manager ended the session"
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
-def end_because(reason: SwarmletError) -> bytes:
+def encode_close_reason(reason: SwarmletError) -> bytes:
     """A serialised ManagerMessage."""
     end = pb.SessionEnd(code=reason.code.value[0], message=reason.message)
     if isinstance(reason, NotLeader):

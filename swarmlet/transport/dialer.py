@@ -63,7 +63,7 @@ class Dialer:
         return self._made[1]
 
 
-def speaks(transport: asyncio.BaseTransport, protocol: str) -> bool:
+def has_negotiated(transport: asyncio.BaseTransport, protocol: str) -> bool:
     """Whether the other side agreed to the protocol in the handshake; earlier releases may not."""
     connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     return connection is not None and connection.selected_alpn_protocol() == protocol

@@ -22,12 +22,12 @@ _FAILED_WRITE = "Internal error from Core"
 @asynccontextmanager
 async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None, None]:
     """Writes them beside the block; at its end the call is over, done or not."""
-    async with beside(call, _write_all(call, messages)):
+    async with in_background(call, _write_all(call, messages)):
         yield
 
 
 @asynccontextmanager
-async def beside(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
+async def in_background(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
     """Works beside the block, and ends with it; when the work fails, so does the call."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or (done.exception() and call.cancel()))

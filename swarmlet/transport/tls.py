@@ -155,11 +155,11 @@ class Acceptor:
                 log.warning("cannot accept a connection", reason=repr(error))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._background.begin(self._shake_hands(connection))
+            self._background.begin(self._handshake(connection))
             # Connections that wait already are accepted without a pause.
             await asyncio.sleep(0)
 
-    async def _shake_hands(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
             await loop.connect_accepted_socket(
@@ -193,7 +193,7 @@ def rotating_server_context(
     return entrance
 
 
-def strangers_context(root_pem: bytes) -> ssl.SSLContext:
+def anonymous_context(root_pem: bytes) -> ssl.SSLContext:
     """For a client without a certificate: accepts only servers under the roots."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -203,7 +203,7 @@ def strangers_context(root_pem: bytes) -> ssl.SSLContext:
 
 def client_context(identity: Identity, protocol: str) -> ssl.SSLContext:
     """Presents the identity, accepts only servers under its roots, and requests one protocol."""
-    context = strangers_context(identity.root_pem)
+    context = anonymous_context(identity.root_pem)
     _set_group(context)
     _show(context, identity)
     context.set_alpn_protocols([protocol])

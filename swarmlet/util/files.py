@@ -72,7 +72,7 @@ def sync_directory(directory: Path) -> None:
         os.close(fd)
 
 
-def let_others_run() -> None:
+def yield_gil() -> None:
     """For threads that compute, about every BREATH_BYTES: otherwise the others wait 5 ms each time."""
     time.sleep(BREATH_SECONDS)
 
@@ -88,7 +88,7 @@ def pwrite_all(fd: int, data: bytes, position: int) -> None:
 class AtomicFile:
     """A new version of a file, written beside the old one over many calls.
 
-    Every call may raise OSError; the old file is then unchanged. Only after a failed `take_place` may a crash
+    Every call may raise OSError; the old file is then unchanged. Only after a failed `commit` may a crash
     leave either of the two.
     """
 
@@ -112,7 +112,7 @@ class AtomicFile:
         """A new one of this file, for reading and writing. The caller has to close it."""
         return os.dup(self._fd)
 
-    def take_place(self) -> None:
+    def commit(self) -> None:
         """Replaces the old file. What was written must be synced. Closes the file, also after an error."""
         try:
             self._aside.replace(self._target)

@@ -31,7 +31,7 @@ async def first_of(*works: Coroutine[Any, Any, Any]) -> list[asyncio.Task[Any]]:
     return [task for task in tasks if task in ended]
 
 
-async def to_the_end(work: Coroutine[Any, Any, T]) -> T:
+async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
     """The work's result. Returns only when it has ended, also when the caller is cancelled meanwhile.
 
     For work that must be over before the next one begins, such as writing a file in a thread.
@@ -59,7 +59,7 @@ class TaskSet:
         task.add_done_callback(self.tasks.discard)
         return task
 
-    async def see_through(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
         """The work's result. The work goes on if the caller is cancelled."""
         return await asyncio.shield(self.begin(work))
 

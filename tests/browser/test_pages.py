@@ -192,7 +192,7 @@ async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
         assert "tiny" not in lab.swarmlet("stack", "ls")
 
     log = (lab.directory / "manager1" / "daemon.log").read_text()
-    done = set(re.findall(r"event='the dashboard was used'.* do='([\w ]+)'", log))
+    done = set(re.findall(r"event='the dashboard was used'.* action='([\w ]+)'", log))
     # Those have tests of their own.
     assert {*done, "stack deploy", "service promote"} == {*ACTIONS}
 

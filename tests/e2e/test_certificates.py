@@ -25,7 +25,7 @@ from swarmlet.ca.identity import FILE_NAME, Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.control.grpc import call
 from swarmlet.lab import cluster, example
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator, Outcome
 from swarmlet.transport.grpc_credentials import channel
@@ -366,12 +366,14 @@ async def write(socket: Path, times: int) -> None:
     """Changes the cluster object, so that there are entries in the managers' log."""
     async with NodeClient(socket) as client:
         for number in range(times):
-            cluster = (await told(client.control.GetCluster(pb.GetClusterRequest(), timeout=20))).cluster
+            cluster = (
+                await result_or_raise(client.control.GetCluster(pb.GetClusterRequest(), timeout=20))
+            ).cluster
             cluster.spec.labels["written"] = str(number)
             request = pb.UpdateClusterRequest(
                 operation_id=new_id(random.Random(number)), version=cluster.version.index, spec=cluster.spec
             )
-            await told(client.control.UpdateCluster(request, timeout=20))
+            await result_or_raise(client.control.UpdateCluster(request, timeout=20))
 
 
 def test_the_swarms_settings_are_updated(calm: Commands) -> None:

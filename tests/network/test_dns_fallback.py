@@ -93,7 +93,7 @@ def test_names_are_answered_from_the_daemons_end_until_the_next_one_relieves_the
 
         assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
 
-        DnsFallback(*notes).relieve_predecessor()
+        DnsFallback(*notes).stop_predecessor()
 
         assert fallback.wait(TIMEOUT_SECONDS) == 0
     assert container.run(lambda: resolve("web")) is None
@@ -112,7 +112,7 @@ def assert_names_are_handed_over(notes: tuple[Path, Path], container: Host) -> N
     DnsFallback(*notes).take_over()
 
     assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
-    DnsFallback(*notes).relieve_predecessor()
+    DnsFallback(*notes).stop_predecessor()
     while container.run(lambda: resolve("web")) is not None:
         pass
 

@@ -110,7 +110,7 @@ class ControlStub:
         def converse(**_: Any) -> StreamCall:
             return channel.stream(address, lambda manager, requests: method(manager)(requests))
 
-        if operation.handling is Handling.CONVERSE:
+        if operation.handling is Handling.DUPLEX:
             return converse
         return stream if operation.is_stream else unary
 

@@ -243,7 +243,7 @@ class SimManager(Manager):
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)
         self._outages = deque()
-        self._keeper = MembershipReconciler(self.store, self.raft)
+        self._membership_reconciler = MembershipReconciler(self.store, self.raft)
 
     async def take_part(self) -> None:
         await asyncio.gather(self.raft.run(), self._relay.run(), self._follow_leadership())

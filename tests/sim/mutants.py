@@ -37,7 +37,7 @@ def late_acks_count_backwards() -> object:
         node = sender
         if core.state != LEADER or node not in core.match_index:
             return
-        core._heard_from(sender, reply.round)
+        core._record_response(sender, reply.round)
         core._flights.pop(sender, None)
         core.next_index[node] = reply.next_index
         if reply.success:
@@ -170,7 +170,7 @@ def votes_counted_by_message() -> Iterator[None]:
 
 
 def elections_without_a_question_first() -> object:
-    return _instead(Core, _campaign=lambda core: core._start_election(), _hears_a_leader=lambda core: False)
+    return _instead(Core, _campaign=lambda core: core._start_election(), _has_live_leader=lambda core: False)
 
 
 def leaders_that_never_step_down() -> object:
@@ -238,11 +238,11 @@ def votes_of_anybody() -> object:
 
 def elections_that_ask_and_do_not_listen() -> object:
     """Who hears a leader promises its vote all the same."""
-    return _instead(Core, _hears_a_leader=lambda core: False)
+    return _instead(Core, _has_live_leader=lambda core: False)
 
 
 def groups_without_generations() -> object:
-    return _instead(Core, _is_of_a_former_group=lambda core, sender, generation: False)
+    return _instead(Core, _is_stale_generation=lambda core, sender, generation: False)
 
 
 def votes_of_those_who_forgot() -> object:
@@ -266,7 +266,7 @@ def members_that_count_before_they_are_there() -> object:
     async def at_once(changes: MembershipChanges, member: pb.RaftMember) -> None:
         return None
 
-    return _instead(MembershipChanges, _bring_up_to_date=at_once)
+    return _instead(MembershipChanges, _catch_up=at_once)
 
 
 def confirmations_believed_for_ever() -> object:

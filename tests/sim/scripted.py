@@ -48,9 +48,9 @@ class ListMachine:
         return iter([b"\n".join(self.operations)])
 
     def begin_restore(self, index: int) -> Whole:
-        return Whole(self._take_up)
+        return Whole(self._install)
 
-    def _take_up(self, data: bytes) -> None:
+    def _install(self, data: bytes) -> None:
         self.operations = data.split(b"\n") if data else []
 
 

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound, SwarmletError
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import NodeLayout
 from tests.torture.history import History, Operation, Outcome
 
@@ -32,7 +32,7 @@ class Progress:
 
     acknowledged_at: list[float] = field(default_factory=list)
     """By the monotonic clock, when each acknowledged write was asked."""
-    told: asyncio.Event = field(default_factory=asyncio.Event)
+    result_or_raise: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def write_asked_after(self, moment: float) -> None:
         """Returns when a write was acknowledged that was asked after `moment`."""
@@ -83,7 +83,7 @@ class Client:
         try:
             request = pb.GetServiceRequest(reference=register)
             call = self._connections[manager].control.GetService(request, timeout=self._timeout())
-            service.CopyFrom((await told(call)).service)
+            service.CopyFrom((await result_or_raise(call)).service)
         except NotFound:
             pass
         except SwarmletError:
@@ -123,7 +123,7 @@ class Client:
         for attempt in range(ATTEMPTS_MAX):
             operation.via = self._rng.choice(list(self._connections))
             try:
-                response = await told(ask(self._connections[operation.via], self._timeout()))
+                response = await result_or_raise(ask(self._connections[operation.via], self._timeout()))
             except (AlreadyExists, NotFound, Conflict) as error:
                 # An attempt before may still be on its way: then the outcome stays open.
                 if attempt == 0:

@@ -17,7 +17,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_running
 from swarmlet.api.wire import STALE_METADATA
 from swarmlet.lab import processes
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.node.state.check import examine
 from tests.torture.clients import Client
 from tests.torture.rig import Rig
@@ -41,7 +41,7 @@ async def create_steady_service(rig: Rig) -> None:
     spec.task_template.restart_policy.delay_ns = 0
     spec.mode.replicated.replicas = STEADY_REPLICAS
     async with rig.lab.connect(rig.managers[0]) as client:
-        await told(client.control.CreateService(pb.CreateServiceRequest(spec=spec), timeout=10.0))
+        await result_or_raise(client.control.CreateService(pb.CreateServiceRequest(spec=spec), timeout=10.0))
 
 
 async def reckon(rig: Rig) -> None:
@@ -156,9 +156,15 @@ async def _check_managers_hold_the_same(rig: Rig) -> None:
 async def _held(client: NodeClient) -> frozenset[tuple[str, str, bytes]]:
     metadata = ((STALE_METADATA, "1"),)
     control, seconds = client.control, _READ_TIMEOUT_SECONDS
-    services = await told(control.ListServices(pb.ListServicesRequest(), timeout=seconds, metadata=metadata))
-    tasks = await told(control.ListTasks(pb.ListTasksRequest(), timeout=seconds, metadata=metadata))
-    nodes = await told(control.ListNodes(pb.ListNodesRequest(), timeout=seconds, metadata=metadata))
+    services = await result_or_raise(
+        control.ListServices(pb.ListServicesRequest(), timeout=seconds, metadata=metadata)
+    )
+    tasks = await result_or_raise(
+        control.ListTasks(pb.ListTasksRequest(), timeout=seconds, metadata=metadata)
+    )
+    nodes = await result_or_raise(
+        control.ListNodes(pb.ListNodesRequest(), timeout=seconds, metadata=metadata)
+    )
     for node in nodes.nodes:
         # What the asked manager sees at this moment is in no table.
         node.ClearField("manager_status")

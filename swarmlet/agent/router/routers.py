@@ -28,7 +28,7 @@ from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import TaskController, TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
 from swarmlet.util.files import replace_file
-from swarmlet.util.task_set import cancel, first_of, to_the_end
+from swarmlet.util.task_set import cancel, first_of, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.agent.router.instance import Instance
@@ -189,7 +189,7 @@ class Routers:
             version, config = self._version, await self._config(router)
             if config.marker != confirmed:
                 confirmed = ""
-                if not await self._hand_over(router, instance, config):
+                if not await self._apply_config(router, instance, config):
                     continue
             until = asyncio.get_running_loop().time() + REQUESTS_SECONDS
             self._draining = {address: self._draining.get(address, until) for address in config.draining}
@@ -207,7 +207,7 @@ class Routers:
         if not self._has_credentials:
             (self._certificates, self._thumbprint, self._passwords), self._has_credentials = found, True
 
-    async def _hand_over(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
+    async def _apply_config(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
         """Whether the router has applied the configuration in time."""
         loop = asyncio.get_running_loop()
         deadline, pause_seconds = loop.time() + WRITE_AGAIN_SECONDS, POLL_SECONDS_MIN
@@ -232,7 +232,7 @@ class Routers:
             return
         try:
             # To the end: otherwise the thread could write keys after the task's files were removed.
-            await to_the_end(asyncio.to_thread(_replace_config, router.task, config.text))
+            await run_to_completion(asyncio.to_thread(_replace_config, router.task, config.text))
         except OSError as error:
             log.error("cannot write the router's configuration", task=router.task.id, error=str(error))
         else:

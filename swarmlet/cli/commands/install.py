@@ -59,7 +59,7 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
             force=force,
         )
 
-    _carry_out(plan, dry_run=dry_run)
+    _execute(plan, dry_run=dry_run)
 
 
 @click.command("uninstall", cls=Command)
@@ -74,10 +74,10 @@ def uninstall(dry_run: bool, force: bool) -> None:
     from swarmlet.cli.commands.manpages import manual_files
     from swarmlet.install.plan import plan_uninstall
 
-    _carry_out(lambda: plan_uninstall(_daemon_flags(), manual=manual_files(), force=force), dry_run=dry_run)
+    _execute(lambda: plan_uninstall(_daemon_flags(), manual=manual_files(), force=force), dry_run=dry_run)
 
 
-def _carry_out(make_plan: Callable[[], Plan], *, dry_run: bool) -> None:
+def _execute(make_plan: Callable[[], Plan], *, dry_run: bool) -> None:
     if os.geteuid() != 0 and not dry_run:
         raise CliError("this command changes the host: run it as root")
     try:

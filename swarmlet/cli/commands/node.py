@@ -79,14 +79,14 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
     if template or quiet:
         return
-    from swarmlet.api.departure import departure_in_words
+    from swarmlet.api.departure import describe_departure
 
     for found in nodes:
         # "Down" already says that the heartbeats have failed.
         if found.status.message not in ("", "heartbeat failure"):
             state = pretty_word(word_of(pb.NodeState, found.status.state))
             echo(f"{found.description.hostname} is {state}: {found.status.message}", err=True)
-        elif departure := departure_in_words(found):
+        elif departure := describe_departure(found):
             echo(f"{found.description.hostname} is {departure}", err=True)
 
 

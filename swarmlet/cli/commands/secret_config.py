@@ -20,7 +20,7 @@ from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
-from swarmlet.cli.framework.completion import files, in_turn, names, words
+from swarmlet.cli.framework.completion import by_position, files, names, words
 from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
@@ -110,7 +110,7 @@ def _add_update(group: Group, word: str) -> None:
     @group.command(
         "update",
         usage=f"[OPTIONS] {word.upper()} [file|-]",
-        completes=in_turn(names(f"{word}s"), files),
+        completes=by_position(names(f"{word}s"), files),
         help=f"""Give a {word} new content or labels, and update the services that use it
 
         Each service is updated to new content as its update configuration says; `service rollback`
@@ -164,7 +164,7 @@ def _add_update(group: Group, word: str) -> None:
             )
         if data and not detach:
             first = set(response.service_ids)
-            with _naming_left(later):
+            with _reporting_outdated_services(later):
                 _wait_for_users(client, sorted(first), wait_timeout, quiet=quiet)
             if later:
                 response = client.update(_kind(word), updated.spec.name, edit)
@@ -214,7 +214,7 @@ def _users_with_steps(client: Client, word: str, reference: str) -> list[pb.Serv
 
 
 @contextmanager
-def _naming_left(services: Sequence[pb.Service]) -> Iterator[None]:
+def _reporting_outdated_services(services: Sequence[pb.Service]) -> Iterator[None]:
     """Adds to a failure or an interruption which services still have the old data."""
     left = f"Not updated: {', '.join(sorted(each.spec.name for each in services))}. Run the command again"
     try:
@@ -244,7 +244,7 @@ secret = _noun("secret", ("ID", "Name", "Driver", "CreatedAt", "UpdatedAt"))
 config = _noun("config", ("ID", "Name", "CreatedAt", "UpdatedAt"))
 
 
-@secret.command("create", usage="[OPTIONS] SECRET [file|-]", completes=in_turn(words(), files))
+@secret.command("create", usage="[OPTIONS] SECRET [file|-]", completes=by_position(words(), files))
 @click.option("-d", "--driver", metavar="string", help="Secret driver")
 @click.option("-l", "--label", multiple=True, metavar="list", help="Secret labels")
 @click.option("--template-driver", metavar="string", help="Template driver")
@@ -263,7 +263,7 @@ def create_secret(options: GlobalOptions, /, args: tuple[str, ...], driver: str 
     click.echo(_create(options, spec, **given).secret_id)
 
 
-@config.command("create", usage="[OPTIONS] CONFIG file|-", completes=in_turn(words(), files))
+@config.command("create", usage="[OPTIONS] CONFIG file|-", completes=by_position(words(), files))
 @click.option("-l", "--label", multiple=True, metavar="list", help="Config labels")
 @click.option("--template-driver", metavar="string", help="Template driver")
 @click.pass_obj

@@ -32,7 +32,7 @@ def names(kind: str) -> Offer:
     return offer
 
 
-def in_turn(*offers: Offer) -> Offer:
+def by_position(*offers: Offer) -> Offer:
     """Uses one offer per argument, in order; later arguments get none."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str | CompletionItem]:

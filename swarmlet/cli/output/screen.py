@@ -102,7 +102,7 @@ class TerminalDisplay(Display):
             return
         is_new = name not in self._lines
         self._lines[name] = line
-        if len(self._lines) > self._room():
+        if len(self._lines) > self._available_lines():
             self._redraw()
         elif is_new:
             self._out.write(f"{line}\n")
@@ -125,7 +125,7 @@ class TerminalDisplay(Display):
         self._out.flush()
 
     def _redraw(self, above: str = "") -> None:
-        capacity = self._room()
+        capacity = self._available_lines()
         lines = list(self._lines.values())
         if len(lines) > capacity:
             lines = [*lines[: capacity - 1], self._cut(f"... and {len(lines) - capacity + 1} more")]
@@ -140,7 +140,7 @@ class TerminalDisplay(Display):
             line = f"{line} {_bar(share)}"
         return line[: max(1, width - 1)]
 
-    def _room(self) -> int:
+    def _available_lines(self) -> int:
         return max(2, shutil.get_terminal_size().lines - 1)
 
 

@@ -30,7 +30,7 @@ def state_of(task: pb.Task) -> str:
     return f"{word} ({reported})" if reported and reported not in (word, "started", "prepared") else word
 
 
-def what_follows(failed: pb.Task, *, is_given_up: bool) -> str:
+def describe_outcome(failed: pb.Task, *, is_given_up: bool) -> str:
     word = "ended" if failed.status.state == pb.TASK_STATE_COMPLETE else "failed"
     policy = failed.spec.restart_policy
     if is_given_up or policy.condition == pb.RESTART_CONDITION_NONE:
@@ -49,7 +49,7 @@ def together(troubles: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
     return names
 
 
-def told(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0) -> str:
+def format_failures(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0) -> str:
     """A line for each reason; of many, the last line only counts the rest."""
     lines = [f"{_listed(names)}: {reason}" for reason, names in troubles.items()]
     most = max(REASONS_MAX, at_least)

@@ -170,12 +170,12 @@ def wait_until(why_not: Callable[[], str], timeout_seconds: float) -> None:
 
 def why_not_ready(node: pb.Node) -> str:
     """Empty if it is Ready and not restarting, and as a manager also Reachable."""
-    from swarmlet.api.departure import departure_in_words
+    from swarmlet.api.departure import describe_departure
 
     name = node.description.hostname or node.id
     if node.status.state != pb.NODE_STATE_READY:
         return f"{name} is not Ready" + (f" ({node.status.message})" if node.status.message else "")
-    if departure := departure_in_words(node):
+    if departure := describe_departure(node):
         return f"{name} is {departure}"
     is_reachable = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
     return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"

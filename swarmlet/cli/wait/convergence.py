@@ -1,6 +1,6 @@
 """Decides whether a service has converged or never will, for every command that waits.
 
-Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `look`. A service
+Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `evaluate`. A service
 has converged when each of its tasks
 
 - has run for the monitoring time (`--update-monitor`, 5 s), which is also how Docker tells a
@@ -25,9 +25,9 @@ from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.output.task_errors import reason_of, state_of, together, told, what_follows
+from swarmlet.cli.output.task_errors import describe_outcome, format_failures, reason_of, state_of, together
 from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.global_nodes import objection, why_none
+from swarmlet.cli.wait.global_nodes import exclusion_reason, why_none
 from swarmlet.cli.wait.timeout import WaitTimeout
 
 SETTLING_SECONDS = 1.0
@@ -58,7 +58,7 @@ class GaveUp(NotConverged):
 
     def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: WaitTimeout, *, is_new: bool):
         self.name, self.reasons, self.after, self.is_new = name, reasons, after, is_new
-        super().__init__(gave_up([self], f"service ps {name}"))
+        super().__init__(failure_message([self], f"service ps {name}"))
 
 
 @dataclass
@@ -138,7 +138,7 @@ class ConvergenceStatus:
 
 @dataclass
 class _SlotHistory:
-    """What `look` remembers of a slot until the next call."""
+    """What `evaluate` remembers of a slot until the next call."""
 
     best: float = -1
     best_since: float = 0
@@ -221,7 +221,7 @@ class Convergence:
         self._tasks.clear()
         self._service = None
 
-    def look(self, now_seconds: float) -> ConvergenceStatus:
+    def evaluate(self, now_seconds: float) -> ConvergenceStatus:
         """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
         service = self._service
         assert service is not None
@@ -239,7 +239,9 @@ class Convergence:
             # It lost its schedule before the first run, and nothing starts one.
             return ConvergenceStatus(service, {}, 0, is_over=True)
         # A command that finds the update stopped, such as `scale`, waits for the tasks of both revisions.
-        status = self._outlook(service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled)
+        status = self._compute_status(
+            service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled
+        )
         status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
         if is_stopped:
             status.gate = self._gate_of(service)
@@ -282,7 +284,7 @@ class Convergence:
         if was_rolled_back or status.state in _PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}{_ending(status)}{self._way_out(service)}")
+            raise NotConverged(f"{self._cause}{_ending(status)}{self._gate_remedy(service)}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -302,7 +304,7 @@ class Convergence:
             return f"service {self.name}: {status.message}"
         return f"{self._name_of(failed)}: {reason_of(failed)}"
 
-    def _way_out(self, service: pb.Service) -> str:
+    def _gate_remedy(self, service: pb.Service) -> str:
         if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
             left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
             return f"{left}. Deploy again, or run `swarmlet service update {self.name}`, to try again"
@@ -311,14 +313,16 @@ class Convergence:
             return f"The update is paused: see `swarmlet service ps {self.name}`"
         return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
 
-    def _outlook(self, service: pb.Service, now: float, *, of_all_revisions: bool) -> ConvergenceStatus:
+    def _compute_status(
+        self, service: pb.Service, now: float, *, of_all_revisions: bool
+    ) -> ConvergenceStatus:
         mode = service.spec.mode
         by_key = self._current_tasks(service, of_all_revisions=of_all_revisions)
         note, stopping = "", []
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
-                fit = {(0, node.id) for node in nodes.values() if not objection(service, node)}
+                fit = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
                 if is_job(mode):
                     fit |= {key for key, tasks in by_key.items() if any(map(has_completed, tasks))}
                 by_key = {key: tasks for key, tasks in by_key.items() if key in fit}
@@ -348,7 +352,7 @@ class Convergence:
         """The tasks that match the spec, except for unwanted ones that an outdated task has followed."""
         revision = Revision(service, lambda node_id: self._nodes().get(node_id))
 
-        def is_as_wanted(task: pb.Task) -> bool:
+        def is_up_to_date(task: pb.Task) -> bool:
             if is_job(service.spec.mode):
                 return task.job_iteration == service.job_status.job_iteration
             return task.spec_version == service.spec_version or not revision.is_outdated(task)
@@ -358,7 +362,7 @@ class Convergence:
             if task.desired_state == pb.TASK_STATE_REMOVE:
                 continue
             key = _key(task)
-            if of_all_revisions or is_as_wanted(task):
+            if of_all_revisions or is_up_to_date(task):
                 by_key.setdefault(key, []).append(task)
             elif key in by_key:
                 by_key[key] = [t for t in by_key[key] if is_desired(t)]
@@ -381,7 +385,7 @@ class Convergence:
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
-            slot.trouble = _trouble(slot, max(failed, key=_age, default=None))
+            slot.trouble = _describe_problem(slot, max(failed, key=_age, default=None))
         is_to_end = self._must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
         slot.is_settled = slot.is_up and is_steady
@@ -401,7 +405,7 @@ class Convergence:
         return slot
 
     def _is_too_slow(self, task: pb.Task) -> bool:
-        """Whether the user's patience also limits this task, although nothing is wrong with it."""
+        """Whether the user's timeout also limits this task, although nothing is wrong with it."""
         return self._timeout.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
 
     def _running_seconds(self, task: pb.Task, now: float) -> float:
@@ -453,7 +457,7 @@ class Convergence:
         excused = {_key(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
         if not left.keys() <= excused - {_key(task) for task in tasks if is_running(task)}:
             return ""
-        return told(together((slot.name, slot.trouble) for slot in left.values()))
+        return format_failures(together((slot.name, slot.trouble) for slot in left.values()))
 
     def _is_on_lost_node(self, task: pb.Task) -> bool:
         node = self._nodes().get(task.node_id)
@@ -479,7 +483,7 @@ class Convergence:
         if self._given_up_since is None:
             self._given_up_since = now
         if now - self._given_up_since >= SETTLING_SECONDS:
-            raise NotConverged(told(together((slot.name, slot.trouble) for slot in given_up)))
+            raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
 
     def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
         """Records what is wrong. Raises NotConverged after too long without progress."""
@@ -563,19 +567,19 @@ def monitor_of(service: pb.Service) -> float:
     return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
 
 
-def _trouble(slot: Slot, failed: pb.Task | None) -> str:
+def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     task = slot.task
     if failed is not None:
-        return f"{what_follows(failed, is_given_up=slot.is_given_up)}: {reason_of(failed)}"
+        return f"{describe_outcome(failed, is_given_up=slot.is_given_up)}: {reason_of(failed)}"
     return reason_of(task) if task.status.err else ""
 
 
-def gave_up(services: Sequence[GaveUp], see: str) -> str:
+def failure_message(services: Sequence[GaveUp], see: str) -> str:
     """Lists every reason once, then what happens to the services. `see` is the command that shows them."""
     pairs = [(name, reason) for each in services for reason, names in each.reasons.items() for name in names]
     names = [each.name for each in services]
     text = (
-        f"{told(together(pairs), at_least=len(services))}\n"
+        f"{format_failures(together(pairs), at_least=len(services))}\n"
         f"Gave up waiting for service{'s' * (len(names) > 1)} {', '.join(names)} after {services[0].after} "
         f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
     )

@@ -9,7 +9,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.routes.router import availability_for, why_no_routes
 
 
-def objection(service: pb.Service, node: pb.Node) -> str:
+def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
     """Why a global service has no task on the node."""
     if node.status.state == pb.NODE_STATE_DOWN:
         return "down"
@@ -26,6 +26,6 @@ def objection(service: pb.Service, node: pb.Node) -> str:
 
 def why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:
     """Counts the nodes by their objection."""
-    objections = [objection(service, node) for node in nodes]
+    objections = [exclusion_reason(service, node) for node in nodes]
     counts = {text: objections.count(text) for text in objections}
     return ", ".join(f"{count} {text}" for text, count in counts.items()) or "the swarm has no nodes"

@@ -30,7 +30,7 @@ from swarmlet.cli.wait.convergence import (
     Key,
     NotConverged,
     Slot,
-    gave_up,
+    failure_message,
 )
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left
@@ -120,7 +120,7 @@ class PendingService:
         return self.convergence.name
 
     @property
-    def has_come_up(self) -> bool:
+    def is_ready_for_dependents(self) -> bool:
         """Whether services that depend on it may start: its tasks are healthy, or complete if it is a job."""
         if self.outlook is None or self.convergence.has_failed:
             # After a rollback, the tasks that are up are the old ones.
@@ -222,7 +222,7 @@ class ServiceWaiter:
             if awaited.is_over:
                 continue
             try:
-                pause = min(pause, self._judge(awaited, now))
+                pause = min(pause, self._evaluate(awaited, now))
             except NotConverged as error:
                 awaited.error = error
             awaited.is_over |= awaited.error is not None
@@ -230,7 +230,7 @@ class ServiceWaiter:
         self._is_slow = time.monotonic() - now > SLOW_POLL_SECONDS
         return pause
 
-    def _judge(self, awaited: PendingService, now: float) -> float:
+    def _evaluate(self, awaited: PendingService, now: float) -> float:
         """Updates the service's outlook; returns the seconds until the next update. Raises NotConverged."""
         if awaited.error is not None:
             return REQUEUE_SECONDS
@@ -240,7 +240,7 @@ class ServiceWaiter:
                     raise NotConverged(f"service {awaited.name} not found")
                 return REQUEUE_SECONDS
             is_first = awaited.outlook is None
-            awaited.outlook = status = awaited.convergence.look(now)
+            awaited.outlook = status = awaited.convergence.evaluate(now)
             if not status.is_over:
                 return status.requeue_after_seconds
             if status.gate or (is_first and not awaited.is_changed):
@@ -273,7 +273,7 @@ class ServiceWaiter:
         errors = [each.error for each in self.services.values() if each.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]
         failed = [str(error) for error in errors if not isinstance(error, GaveUp)]
-        fail_with([*failed, *([gave_up(slow, self._see)] if slow else []), *others])
+        fail_with([*failed, *([failure_message(slow, self._see)] if slow else []), *others])
 
     def _list_nodes(self) -> Mapping[str, pb.Node]:
         now = time.monotonic()
@@ -398,7 +398,7 @@ class OneService:
 def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None:
     """Draws the line of one of many services; those that are done make room for the others."""
     if status.is_over:
-        display.settle(name, _last_word(status))
+        display.settle(name, _final_status(status))
     elif status.is_before_start:
         if status.gate:
             display.show(name, status.gate)
@@ -466,7 +466,7 @@ def _nothing(status: ConvergenceStatus) -> str:
     return f"Nothing to wait for: {status.note}"
 
 
-def _last_word(status: ConvergenceStatus) -> str:
+def _final_status(status: ConvergenceStatus) -> str:
     if status.gate:
         return "update held"
     if schedule_of(status.service.spec.mode) is not None:

@@ -41,7 +41,7 @@ def parse_wait_timeout(text: str) -> WaitTimeout:
 
 
 def wait_timeout_flag(function: Decorated) -> Decorated:
-    """Adds `--wait-timeout`, as `wait_timeout`: a Patience, or None when not given."""
+    """Adds `--wait-timeout`, as `wait_timeout`: a WaitTimeout, or None when not given."""
     kind = Flag("duration", parse_wait_timeout, DURATION)
     return click.option("--wait-timeout", type=kind, help=WAIT_TIMEOUT_HELP)(function)
 

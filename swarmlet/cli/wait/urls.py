@@ -18,7 +18,7 @@ def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> N
     """Prints a line for each route of the services. With `quiet`, only warns of those that lack something."""
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if service_ids else ()
     for route in (each for each in routes if each.service_id in service_ids):
-        url, lacking = f"https://{route_name(route.route)}", "; ".join(_lacking(route))
+        url, lacking = f"https://{route_name(route.route)}", "; ".join(_route_problems(route))
         if lacking:
             warn([f"Warning: {url} is not ready: {lacking}"])
         elif not quiet and route.route.options.redirect_to:
@@ -33,7 +33,7 @@ def expects_certificate(route: pb.RouteStatus) -> bool:
     return state.word == "pending" and NO_ADDRESS not in state.error and state.error != NO_PROVIDER
 
 
-def _lacking(route: pb.RouteStatus) -> list[str]:
+def _route_problems(route: pb.RouteStatus) -> list[str]:
     is_served = route.running_tasks or route.route.options.redirect_to
     found = [] if is_served else [route.problem or "no task serves it"]
     state = state_of(route.certificate, datetime.now(UTC))

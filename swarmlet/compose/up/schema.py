@@ -45,7 +45,7 @@ class _Unchecked(FieldType):
         return value
 
 
-def _whole(record: R, **fields: FieldType) -> R:
+def _extended_record(record: R, **fields: FieldType) -> R:
     """The record with other `fields`, and with the keys that a stack ignores."""
     kept = dict.fromkeys(record.unused, _Unchecked())
     return replace(record, fields={**kept, **record.fields, **fields}, unused=())
@@ -215,31 +215,32 @@ _DEVICE_REQUEST = Record(
     }
 )
 _RESOURCES = _inner(schema.DEPLOY, "resources")
-_DEPLOY = _whole(
+_DEPLOY = _extended_record(
     schema.DEPLOY,
-    restart_policy=_whole(
+    restart_policy=_extended_record(
         _inner(schema.DEPLOY, "restart_policy"),
         condition=_RestartCondition(("any", "on-failure", "none"), api="Condition"),
     ),
-    resources=_whole(
-        _RESOURCES, reservations=_whole(_inner(_RESOURCES, "reservations"), devices=Items(_DEVICE_REQUEST))
+    resources=_extended_record(
+        _RESOURCES,
+        reservations=_extended_record(_inner(_RESOURCES, "reservations"), devices=Items(_DEVICE_REQUEST)),
     ),
 )
-_MOUNT = _whole(
+_MOUNT = _extended_record(
     schema.MOUNT,
     type=Word(("volume", "bind", "tmpfs", "npipe", "cluster", "image")),
-    bind=_whole(
+    bind=_extended_record(
         _inner(schema.MOUNT, "bind"),
         create_host_path=Switch(),
         recursive=Word(("enabled", "disabled", "writable", "readonly")),
     ),
-    volume=_whole(_inner(schema.MOUNT, "volume"), labels=Pairs()),
+    volume=_extended_record(_inner(schema.MOUNT, "volume"), labels=Pairs()),
 )
 _DEVICE = Record({"source": Text(), "target": Text(), "permissions": Text()}, required=("source",))
 _ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
 # Volumes are pinned by default here, so false has a meaning.
-_EXTRAS = _whole(schema.EXTRAS, pin_volumes=Switch())
-_SERVICE = _whole(
+_EXTRAS = _extended_record(schema.EXTRAS, pin_volumes=Switch())
+_SERVICE = _extended_record(
     schema.SERVICE,
     **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), _Unique(Text())),
     **dict.fromkeys(("label_file", "links", "security_opt", "volumes_from"), _Unique(Text())),
@@ -254,7 +255,7 @@ _SERVICE = _whole(
     env_file=_Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
     expose=Items(Scalar()),
     gpus=_Gpus(_DEVICE_REQUEST),
-    healthcheck=_whole(
+    healthcheck=_extended_record(
         _inner(schema.SERVICE, "healthcheck"),
         **{
             key: _Duration(api=kind.api)
@@ -265,17 +266,17 @@ _SERVICE = _whole(
     mem_limit=_MemoryLimit(),
     mem_swappiness=Count(least=-1),
     memswap_limit=_SizeOrUnlimited(),
-    networks=Attachments(_whole(_inner(schema.SERVICE, "networks"))),
-    ports=_Ports(Port(_whole(schema.PORT, published=_PublishedPort()))),
+    networks=Attachments(_extended_record(_inner(schema.SERVICE, "networks"))),
+    ports=_Ports(Port(_extended_record(schema.PORT, published=_PublishedPort()))),
     shm_size=Size(),
     stop_grace_period=_Duration(api="StopGracePeriod"),
     tmpfs=_Unique(Text(), lambda text: text.partition(":")[0]),
     volumes=_Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
 )
-FILE = _whole(
+FILE = _extended_record(
     schema.FILE,
     services=Merged(_SERVICE),
-    networks=Named(_whole(schema.NETWORK, enable_ipv4=Switch())),
+    networks=Named(_extended_record(schema.NETWORK, enable_ipv4=Switch())),
     **{schema.EXTENSION: Record({"data": Items(Text()), "files": Items(Text())})},
 )
 

@@ -75,7 +75,7 @@ def check_support(project: Project) -> list[str]:
     return sorted(ignored | project.findings.ignored)
 
 
-def carried_out(keys: Iterable[str]) -> list[str]:
+def supported_keys(keys: Iterable[str]) -> list[str]:
     """Those of the keys that `stack deploy` ignores which `compose up` carries out."""
     return sorted(set(keys).intersection(_ONLY_HERE))
 

@@ -126,14 +126,14 @@ def _mounts(application: Application, project: Project, declared: dict[str, Any]
     for _ in range(sum(map(bool, lenders.values()))):
         found = {
             name: by_target(
-                [*(m for other, mode in lenders[name] for m in _lent(found, other, mode)), *mounts]
+                [*(m for other, mode in lenders[name] for m in _shared_mounts(found, other, mode)), *mounts]
             )
             for name, mounts in own.items()
         }
     return found
 
 
-def _lent(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str) -> list[Mount]:
+def _shared_mounts(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str) -> list[Mount]:
     shared = [mount for mount in mounts.get(other, ()) if mount["type"] != "tmpfs"]
     return [{**mount, "read_only": True} for mount in shared] if mode == "ro" else shared
 

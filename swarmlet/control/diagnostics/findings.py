@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, few
-from swarmlet.control.diagnostics.port_findings import port_findings, without_consequences
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, elide
+from swarmlet.control.diagnostics.port_findings import port_findings, without_secondary_findings
 from swarmlet.control.diagnostics.reachability import CUT, path_findings
 
 CLOCK_SECONDS_MAX = 2.0
@@ -41,7 +41,7 @@ def find_faults(
     desired = frozenset(network_ids)
     found = list(path_findings(before, after, of_nodes))
     of_ports = port_findings(before.published, after.published, reports)
-    found += without_consequences(of_ports) if any(f.kind in CUT for f in found) else of_ports
+    found += without_secondary_findings(of_ports) if any(f.kind in CUT for f in found) else of_ports
     for of in of_nodes:
         if not of.HasField("report"):
             found.append(_without_report(after, of))
@@ -119,7 +119,7 @@ def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator
         yield pb.NetworkFinding(
             kind="data-path",
             node_id=of.node_id,
-            text=f"packets to {few(others)} do not leave by the data path interface {interface}",
+            text=f"packets to {elide(others)} do not leave by the data path interface {interface}",
             advice="give those nodes a --data-path-addr on that network, after an upgrade if their version "
             f"lacks the flag; or route their addresses through {interface}",
         )
@@ -151,7 +151,7 @@ def _overlaps(facts: NetworkState, network_ids: frozenset[str], node: pb.Node) -
                     kind="overlap",
                     node_id=node.id,
                     network_id=network.id,
-                    text=f"the subnet {subnet} overlaps {few(shared)}, which the host or its engine uses: "
+                    text=f"the subnet {subnet} overlaps {elide(shared)}, which the host or its engine uses: "
                     "tasks cannot reach those addresses, or cannot start here",
                     advice="create the network again: the swarm then chooses another subnet, or use --subnet",
                 )
@@ -190,7 +190,7 @@ def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.Networ
             kind=kind,
             node_id=of.node_id,
             network_id=address.network_id,
-            text=f"{where}{few(texts)}",
+            text=f"{where}{elide(texts)}",
             advice=_PUT_RIGHT,
         )
 
@@ -212,7 +212,7 @@ def _unattached(
     for network_id, addresses in missing.items():
         gone = [a for a in addresses if a not in known and tuple(a) not in lost]
         if network_id in network_ids and gone:
-            tasks = few([after.residents[address].name for address in gone])
+            tasks = elide([after.residents[address].name for address in gone])
             service = after.residents[gone[0]].service_name
             command = f'"swarmlet service update --force {service}"' if service else "a new task"
             yield pb.NetworkFinding(
@@ -245,7 +245,7 @@ def _names(
                 kind="stale-name",
                 node_id=of.node_id,
                 network_id=probe.network_id,
-                text=f"in {resident.name} the name {probe.name} resolves to {few(sorted(stale))}, "
+                text=f"in {resident.name} the name {probe.name} resolves to {elide(sorted(stale))}, "
                 "which belongs to no container of that name",
                 advice="if this persists, restart the node's daemon: its tasks keep running",
             )
@@ -262,7 +262,7 @@ def _names(
             kind="no-names",
             node_id=of.node_id,
             network_id=network_id,
-            text=f"in {task} DNS does not answer for {few(names)}: {error}",
+            text=f"in {task} DNS does not answer for {elide(names)}: {error}",
             advice="check that the node's daemon runs, and that nothing in the container uses or blocks "
             "port 53",
         )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.port_targets import routed_ports
-from swarmlet.control.base import in_turns
+from swarmlet.control.base import cooperatively
 from swarmlet.store.tables import Tables
 
 NAMED_MAX = 3
@@ -129,7 +129,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
                     name, node.id, names=names
                 )
     for network in found:
-        async for task in in_turns(view.tasks.find("network", network.id)):
+        async for task in cooperatively(view.tasks.find("network", network.id)):
             is_running = taskstate.is_running(task) and not task.one_off
             resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)
             for attachment in task.networks_attachments:
@@ -168,7 +168,7 @@ def _plain(address: str) -> str:
     return address.partition("/")[0]
 
 
-def few(names: Sequence[str], count: int = NAMED_MAX) -> str:
+def elide(names: Sequence[str], count: int = NAMED_MAX) -> str:
     """The first few of the names, and how many more there are."""
     more = len(names) - count
     return ", ".join(names[:count]) + (f" and {more} more" if more > 0 else "")

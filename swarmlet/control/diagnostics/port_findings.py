@@ -47,10 +47,10 @@ def port_findings(
         for probe in of.report.ports:
             service = after.get(probe.service_id)
             if service is not None and before.get(probe.service_id) == service:
-                yield from _beside_the_clusters(of.node_id, service, probe)
+                yield from _node_port_findings(of.node_id, service, probe)
 
 
-def without_consequences(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
+def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
     """Replaces findings that broken paths between nodes explain by a single note."""
     nodes: list[str] = []
     for finding in found:
@@ -68,7 +68,7 @@ def without_consequences(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.Netw
         )
 
 
-def _beside_the_clusters(
+def _node_port_findings(
     node_id: str, published: Published, probe: pb.PortProbe
 ) -> Iterator[pb.NetworkFinding]:
     """Ports in host mode, which only the node knows, and ports that the service no longer publishes."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, few
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, elide
 
 
 class UnderlayProtocol(NamedTuple):
@@ -90,7 +90,11 @@ def _paths(
             if probe.network_id not in network_ids:
                 continue
             target = after.residents.get(NetworkIP(probe.network_id, probe.to_address))
-            if target is None or target.node_id not in after.nodes or not _stood(before, after, probe):
+            if (
+                target is None
+                or target.node_id not in after.nodes
+                or not _both_ends_ran(before, after, probe)
+            ):
                 continue
             paths[_pair(node_id, target.node_id)].probes.append((node_id, probe))
         for other in report.nodes:
@@ -99,7 +103,7 @@ def _paths(
     return paths
 
 
-def _stood(before: NetworkState, after: NetworkState, probe: pb.NetworkProbe) -> bool:
+def _both_ends_ran(before: NetworkState, after: NetworkState, probe: pb.NetworkProbe) -> bool:
     """Whether both ends ran before and after the probes."""
     ends = (NetworkIP(probe.network_id, probe.from_address), NetworkIP(probe.network_id, probe.to_address))
     return all(
@@ -129,14 +133,16 @@ def _dropped(
     alone = [node for node in cut if len(cut[node]) > 1 and cut[node] == tried[node]]
     if len(alone) == len(tried) > 2:
         everywhere = [_where(facts, node) for node in sorted(alone, key=facts.hostname)]
-        yield _drop(carrier, "", f"between all nodes ({few(everywhere)})")
+        yield _drop(carrier, "", f"between all nodes ({elide(everywhere)})")
         return
     rest = set(pairs)
     for node in sorted(alone, key=facts.hostname):
         others = [_where(facts, other) for other in sorted(cut[node], key=facts.hostname)]
         if any(_pair(node, other) in rest for other in cut[node]):
             yield _drop(
-                carrier, node, f"between {_where(facts, node)} and every other node tried ({few(others)})"
+                carrier,
+                node,
+                f"between {_where(facts, node)} and every other node tried ({elide(others)})",
             )
         rest -= {_pair(node, other) for other in cut[node]}
     for one, other in sorted(rest):
@@ -184,15 +190,18 @@ def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.Netwo
             continue
         target = facts.residents[address]
         where = f"{target.name} ({address.ip}) on {facts.hostname(target.node_id)}"
-        errors = few(sorted({probe.error for _, probe in failed if probe.error}))
+        errors = elide(sorted({probe.error for _, probe in failed if probe.error}))
         why = f" ({errors})" if errors else ""
         if address in mute:
-            askers = few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
+            askers = elide(sorted({facts.hostname(node_id) for node_id, _ in failed}))
             node_id, text = target.node_id, f"{where} does not answer at all; tried from {askers}{why}"
         else:
             senders = ((node_id, NetworkIP(address.network_id, p.from_address)) for node_id, p in failed)
             sources = {f"{facts.residents[ip].name} on {facts.hostname(n)}" for n, ip in senders}
-            node_id, text = failed[0][0], f"{few(sorted(sources))} does not reach {where}; others do{why}"
+            node_id, text = (
+                failed[0][0],
+                f"{elide(sorted(sources))} does not reach {where}; others do{why}",
+            )
         yield pb.NetworkFinding(
             kind="no-answer",
             node_id=node_id,
@@ -226,14 +235,14 @@ def _without_tcp(
     concerned = {node for pair in cut for node in pair}
     suspects = sorted(concerned - working or concerned, key=facts.hostname)
     interface = reported.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
-    between = few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
+    between = elide([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
     yield pb.NetworkFinding(
         kind="tcp-dropped",
         node_id=suspects[0] if len(suspects) == 1 else "",
         text=f"containers answer echo requests, but no TCP connection opens, between {between}",
         advice="some network cards, such as VMware's vmxnet3, damage packets inside VXLAN with checksum "
         f'offload: try "ethtool -K {interface} tx-checksum-ip-generic off" on '
-        f"{few([facts.hostname(node) for node in suspects])}; else look for a firewall that inspects VXLAN",
+        f"{elide([facts.hostname(node) for node in suspects])}; else look for a firewall that inspects VXLAN",
     )
 
 
@@ -256,7 +265,9 @@ def _too_large(
         needed = probe.bytes_tried + carrier.overhead_bytes
         if node_id:
             others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
-            where = f"between {_where(facts, node_id)} and {few([_where(facts, other) for other in others])}"
+            where = (
+                f"between {_where(facts, node_id)} and {elide([_where(facts, other) for other in others])}"
+            )
             mtu = reported[node_id].underlay_mtu
             advice = f"its interface has MTU {mtu}, but needs {needed}"
         else:

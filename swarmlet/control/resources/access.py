@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from swarmlet.control.base import ControlBase
 from swarmlet.control.interface import A, ControlInterface, Operation, Q
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.authors import LINK, TOKEN
 from swarmlet.store.store import Transaction
 
@@ -39,7 +39,7 @@ class AccessTokens(ControlBase):
             raise InvalidArgument(f"unknown role {token.role}")
 
         def create(transaction: Transaction) -> None:
-            with transaction.edit(the_cluster(transaction.view)) as changed:
+            with transaction.edit(require_cluster(transaction.view)) as changed:
                 if any(token.name == known.name for known in changed.access_tokens):
                     raise AlreadyExists(f"there is an access token {token.name} already")
                 if len(changed.access_tokens) >= TOKENS_MAX:
@@ -52,14 +52,14 @@ class AccessTokens(ControlBase):
         return pb.CreateAccessTokenResponse(index=index)
 
     async def list_access_tokens(self, request: pb.ListAccessTokensRequest) -> pb.ListAccessTokensResponse:
-        response = pb.ListAccessTokensResponse(tokens=the_cluster(self.store.view).access_tokens)
+        response = pb.ListAccessTokensResponse(tokens=require_cluster(self.store.view).access_tokens)
         for token in response.tokens:
             token.ClearField("digest")
         return response
 
     async def get_access_token(self, request: pb.GetAccessTokenRequest) -> pb.GetAccessTokenResponse:
         """Raises NotFound, also for a token that has expired."""
-        for token in the_cluster(self.store.view).access_tokens:
+        for token in require_cluster(self.store.view).access_tokens:
             if token.digest == request.digest and not self._has_expired(token):
                 response = pb.GetAccessTokenResponse(token=token)
                 response.token.ClearField("digest")
@@ -68,7 +68,7 @@ class AccessTokens(ControlBase):
 
     async def remove_access_token(self, request: pb.RemoveAccessTokenRequest) -> pb.RemoveAccessTokenResponse:
         def remove(transaction: Transaction) -> None:
-            with transaction.edit(the_cluster(transaction.view)) as changed:
+            with transaction.edit(require_cluster(transaction.view)) as changed:
                 others = [token for token in changed.access_tokens if token.name != request.name]
                 if len(others) == len(changed.access_tokens):
                     raise NotFound(f"access token {request.name} not found")

@@ -10,7 +10,7 @@ from swarmlet.api.backups.jobs import CHECK, backup_jobs
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.restic import Restic
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import check_not_paused
@@ -49,14 +49,14 @@ class Backups(ControlBase):
 async def list_snapshots(
     view: Tables, restic: Restic, request: pb.ListSnapshotsRequest
 ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
-    found = await restic.snapshots("--host", the_cluster(view).id)
+    found = await restic.snapshots("--host", require_cluster(view).id)
     yield pb.ListSnapshotsResponse(snapshots=[s for s in found if request.service in ("", s.service)])
 
 
 def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
     """The jobs to run. Raises NotFound, and FailedPrecondition if one cannot run."""
     repository_of(view)
-    cluster = the_cluster(view)
+    cluster = require_cluster(view)
     check_not_paused(view)
     if request.check:
         return [CHECK]

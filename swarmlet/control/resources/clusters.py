@@ -33,7 +33,7 @@ NOTIFY_URL_LENGTH_MAX = 2_048
 
 class Clusters(ControlBase):
     async def get_cluster(self, request: pb.GetClusterRequest) -> pb.GetClusterResponse:
-        return pb.GetClusterResponse(cluster=self._shown(the_cluster(self.store.view)))
+        return pb.GetClusterResponse(cluster=self._shown(require_cluster(self.store.view)))
 
     async def update_cluster(self, request: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
         """Without a spec in the request the present one stays: rotating a token needs only the version."""
@@ -41,7 +41,7 @@ class Clusters(ControlBase):
             validate_cluster_spec(request.spec, cert_expiry_min=self.cert_expiry_min)
 
         def update(transaction: Transaction) -> None:
-            current = the_cluster(transaction.view)
+            current = require_cluster(transaction.view)
             if current.version.index != request.version:
                 raise Conflict("update out of sequence")
             changed = pb.Cluster()
@@ -78,11 +78,11 @@ class Clusters(ControlBase):
                 transaction.update(changed)
 
         index = await self._commit(request.operation_id, update)
-        cluster = self._shown(the_cluster(self.store.view))
+        cluster = self._shown(require_cluster(self.store.view))
         return pb.UpdateClusterResponse(cluster=cluster, index=index)
 
     async def get_unlock_key(self, request: pb.GetUnlockKeyRequest) -> pb.GetUnlockKeyResponse:
-        key = the_cluster(self.store.view).unlock_key
+        key = require_cluster(self.store.view).unlock_key
         return pb.GetUnlockKeyResponse(unlock_key=unlockkey.to_text(key) if key else "")
 
 
@@ -137,7 +137,7 @@ def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
     cluster.notifications.url = url
 
 
-def the_cluster(view: Tables) -> pb.Cluster:
+def require_cluster(view: Tables) -> pb.Cluster:
     """Raises Unavailable while a new manager has not yet been told about the cluster."""
     cluster = view.cluster()
     if cluster is None:
@@ -208,13 +208,13 @@ def _rotate_to(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> N
     current = cluster.root_ca
     if root.certificate_pem == current.certificate_pem:
         if current.HasField("rotation"):
-            rotation.take_back(cluster)
+            rotation.cancel_rotation(cluster)
     elif root.certificate_pem != current.rotation.certificate_pem:
-        _check_is_told_apart(root, current)
+        _check_distinguishable(root, current)
         _begin(cluster, root, token_rng)
 
 
-def _check_is_told_apart(root: RootCA, current: pb.RootCA) -> None:
+def _check_distinguishable(root: RootCA, current: pb.RootCA) -> None:
     """Refuses a root that looks like another one: verifiers may then try only the wrong one, and fail."""
     for other in (current.certificate_pem, current.rotation.certificate_pem):
         if other and is_confusable(root.certificate_pem, other):

@@ -9,7 +9,7 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.volumes import left_behind_warnings
-from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority, meaning_of_a_loss
+from swarmlet.raft.membership import LOSS_OF_QUORUM, fault_tolerance_warning, keeps_majority
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -105,7 +105,7 @@ class Nodes(ControlBase):
         if len(managers) == 1 or (node.id in members and not staying):
             raise FailedPrecondition("attempting to demote the last manager of the swarm")
         if node.id not in members or keeps_majority(staying, self.consensus.reachable()):
-            return meaning_of_a_loss(len(staying)) if node.id in members else ""
+            return fault_tolerance_warning(len(staying)) if node.id in members else ""
         missing = sorted(map(view.hostname, staying - self.consensus.reachable()))
         state = (
             f"of the {len(staying)} other managers only {len(staying) - len(missing)} can be reached"

@@ -30,7 +30,7 @@ from swarmlet.api.pushed_images import (
 )
 from swarmlet.api.taskstate import is_desired
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
-from swarmlet.control.base import in_turns
+from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.volume_calls import CHUNK_BYTES_MAX
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -51,7 +51,7 @@ _SOURCES_MAX = 3
 async def list_images(view: Tables) -> pb.ListImagesResponse:
     response = pb.ListImagesResponse()
     names = {image.spec.name for image in view.pushed_images} | {*view.services.index_keys("pushed_image")}
-    async for name in in_turns(sorted(names)):
+    async for name in cooperatively(sorted(names)):
         response.images.add(
             image=view.pushed_images.by_name(name) or pb.PushedImage(spec=pb.PushedImageSpec(name=name)),
             hostnames=sorted(view.hostname(node.id) for node in holders_of(view, name)),
@@ -138,7 +138,9 @@ class ImageTransfers:
         facts = await self._inspect(target, name, pb.ImageLayers())
         if not facts.exists:
             variants = (view.pushed_images.by_name(name) or pb.PushedImage()).spec.variants
-            self._check_room(target, facts, sum(v.size_bytes for v in variants if v.platform == platform))
+            self._check_free_space(
+                target, facts, sum(v.size_bytes for v in variants if v.platform == platform)
+            )
             error: SwarmletError = FailedPrecondition(f"no {platform} node that is up has it; {PUSH_AGAIN}")
             sources = [node.id for node in holders_of(view, name, platform) if node.id != target]
             for source in sources[:_SOURCES_MAX]:
@@ -167,7 +169,7 @@ class ImageTransfers:
                 facts = await self._inspect(node_id, name, request.layers)
                 if request.sends_all_layers:
                     facts.layers_present = 0
-                self._check_room(node_id, facts, sum(request.layer_bytes[facts.layers_present :]))
+                self._check_free_space(node_id, facts, sum(request.layer_bytes[facts.layers_present :]))
             except SwarmletError as error:
                 errors[node_id] = error
                 return None
@@ -186,7 +188,7 @@ class ImageTransfers:
         answers = [each async for each in self._call(node_id, pb.ImageCall(name=name, inspect=layers))]
         return answers[0].facts
 
-    def _check_room(self, node_id: str, facts: pb.ImageFacts, size_bytes: int) -> None:
+    def _check_free_space(self, node_id: str, facts: pb.ImageFacts, size_bytes: int) -> None:
         # An engine stores the archive, and unpacks it beside that.
         if facts.HasField("free_bytes") and facts.free_bytes < 2 * size_bytes:
             raise FailedPrecondition(

@@ -30,7 +30,7 @@ class Revisions(ControlBase):
         require_feature("a service's history", DEPLOYMENTS_LEVEL, view.feature_level)
         revisions = revisions_of(view, service)
         for revision in revisions:
-            revision.obstacle = _obstacle(view, revision)
+            revision.obstacle = _missing_reference(view, revision)
             revision.spec.task_template.container_spec.ClearField("pull_auth")
         base = revisions[0] if len(revisions) > REVISIONS_SHOWN else None
         return pb.ListRevisionsResponse(revisions=revisions[-REVISIONS_SHOWN:], base=base)
@@ -79,7 +79,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     if revision is None:
         known = f"{first} to {last}" if first < last else f"only {last}"
         raise NotFound(f"service {name} has no revision {number}: its history has {known}")
-    if obstacle := _obstacle(view, revision):
+    if obstacle := _missing_reference(view, revision):
         raise FailedPrecondition(
             f"service {name} cannot go back to revision {number}: {obstacle}. "
             f'"swarmlet service history --revision {number} {name}" shows its settings, '
@@ -115,7 +115,7 @@ def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]
     return ", ".join(gone)
 
 
-def _obstacle(view: Tables, revision: pb.ServiceRevision) -> str:
+def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
     """What the revision refers to that is gone; empty if nothing is."""
     container = revision.spec.task_template.container_spec
     gone = [

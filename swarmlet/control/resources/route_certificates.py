@@ -48,7 +48,7 @@ class RouteCertificates(ControlBase):
             if current is None:
                 transaction.create(pb.Certificate(id=transaction.new_id(), spec=spec, issued=issued))
                 return
-            _check_serves_the_same(view, current, issued.names[:] if issued else [spec.name])
+            _check_covers_routes(view, current, issued.names[:] if issued else [spec.name])
             with transaction.edit(current) as changed:
                 changed.spec.CopyFrom(spec)
                 forget_attempt(changed)
@@ -113,7 +113,7 @@ def _served_by(view: Tables, certificate: pb.Certificate) -> list[str]:
     return [host for host in routed_hosts(view) if certificate_for(view, host) is certificate]
 
 
-def _check_serves_the_same(view: Tables, current: pb.Certificate, names: list[str]) -> None:
+def _check_covers_routes(view: Tables, current: pb.Certificate, names: list[str]) -> None:
     """A replacement must not take the certificate from a route by mistake."""
     for host in _served_by(view, current):
         if host not in names and wildcard_of(host) not in names:

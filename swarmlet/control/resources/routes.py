@@ -9,8 +9,8 @@ from swarmlet.api.revision import Revision
 from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.api.routes.router import why_no_routes
 from swarmlet.api.routes.spec import route_name, target_in_task
-from swarmlet.control.base import ControlBase, in_turns
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.base import ControlBase, cooperatively
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, login_problem, router_service
 from swarmlet.store.tables import Tables, volumes_of
@@ -25,7 +25,7 @@ class Routes(ControlBase):
         response = _router_status(view)
         response.warnings.extend(_unchecked_nodes(view))
         response.warnings.extend(_moving_routes(view))
-        async for route, service in in_turns(all_routes(view)):
+        async for route, service in cooperatively(all_routes(view)):
             response.routes.append(route_status(view, route, service))
         return response
 
@@ -109,11 +109,11 @@ def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serv
     revision = Revision(service, view.nodes.get)
     replaced = {taskstate.place_of(task) for task in serving if not revision.is_outdated(task)}
 
-    def matters(task: pb.Task) -> bool:
+    def is_relevant(task: pb.Task) -> bool:
         is_kept = task.desired_state != pb.TASK_STATE_REMOVE and not revision.is_outdated(task)
         return taskstate.is_desired(task) or (is_kept and taskstate.place_of(task) not in replaced)
 
-    task = max(filter(matters, closed), key=lambda each: each.created_at.ToNanoseconds(), default=None)
+    task = max(filter(is_relevant, closed), key=lambda each: each.created_at.ToNanoseconds(), default=None)
     if task is None:
         return ""
     name = task.name if task.slot else f"{service.spec.name} on {view.hostname(task.node_id)}"
@@ -161,7 +161,7 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
     status = pb.ListRoutesResponse()
     if not view.services.count("routed", True):
         return status
-    router, constraints = router_service(view), the_cluster(view).spec.router.constraints
+    router, constraints = router_service(view), require_cluster(view).spec.router.constraints
     ready = (node for node in view.nodes if node.status.state == pb.NODE_STATE_READY)
     nodes = [node for node in ready if not why_no_routes(node) and node_matches(constraints, node)]
     if not nodes:

@@ -20,7 +20,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.passwords import read_passwords
 from swarmlet.api.secret_variables import variable_value
 from swarmlet.control import filters
-from swarmlet.control.base import ControlBase, in_turns
+from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.services import store_changed, with_spec
 from swarmlet.control.validation.acme_settings import check_acme_secret_change
@@ -65,7 +65,7 @@ class Payloads(ControlBase):
             and filters.has_prefix(value.spec.name, desired.get("name", ()))
             and filters.has_labels(value.spec.labels, desired.get("label", ()))
         ]
-        async for value in in_turns(found):
+        async for value in cooperatively(found):
             # One at a time: all data together may be more than the memory holds.
             copy = shown.add()
             copy.CopyFrom(value)

@@ -34,7 +34,7 @@ from swarmlet.api.secret_variables import has_secret_variables, variable_value
 from swarmlet.api.writers import rollback_refusal, single_writer_refusal
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
-from swarmlet.control.names import invent_name
+from swarmlet.control.names import generate_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
 from swarmlet.control.resources.revisions import (
@@ -104,7 +104,7 @@ class Services(ControlBase):
         fill_defaults(requested)
         if not requested.name:
             view = self.store.view
-            requested.name = invent_name(self.rng, lambda name: view.services.by_name(name) is not None)
+            requested.name = generate_name(self.rng, lambda name: view.services.by_name(name) is not None)
         validate_service_spec(requested)
         check_settings(requested)
 

@@ -165,7 +165,7 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
         service = view.services.get(task.service_id)
         if service is None or not (is_occupying(task) or is_desired(task)):
             continue
-        if reason := _objection(service, task, source, target, follows_claim=task.id in users):
+        if reason := _refusal_reason(service, task, source, target, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     return source
 
@@ -181,7 +181,7 @@ def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
             raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
 
 
-def _objection(
+def _refusal_reason(
     service: pb.Service, task: pb.Task, source: pb.Node, target: pb.Node, *, follows_claim: bool
 ) -> str:
     if not follows_claim:

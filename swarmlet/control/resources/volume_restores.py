@@ -33,7 +33,7 @@ from swarmlet.api.volumes import (
 )
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_node
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.dump_loader import DumpLoader
 from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.runs import Runs
@@ -51,7 +51,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
 from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.quantities import format_size
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 FILLED_SUFFIX = ".swarmlet-restore"
 UNUSED_TIMEOUT_SECONDS = 120.0
@@ -93,10 +93,10 @@ class Restores:
         """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
         view, key = self.store.view, key_of(request.name, request.replica)
         if request.kept_name:
-            yield await self._take_back(_plan_return(view, key, request, own_id))
+            yield await self._undo_restore(_plan_return(view, key, request, own_id))
             return
         node = find_node(view, request.node, own_id=own_id) if request.node else None
-        snapshots = await self.restic.snapshots("--host", the_cluster(view).id)
+        snapshots = await self.restic.snapshots("--host", require_cluster(view).id)
         plan = _plan(view, key, _choose_snapshot(view, key, snapshots, request, node), node, request.origin)
         names = {each.name for each in plan.keys}
         if busy := names & self._filling:
@@ -116,10 +116,10 @@ class Restores:
             finally:
                 self._filling -= names
                 with suppress(SwarmletError):
-                    await to_the_end(self._clean_up(plan))
+                    await run_to_completion(self._clean_up(plan))
         yield result
 
-    async def _take_back(self, plan: _Plan) -> pb.RestoreVolumeResponse:
+    async def _undo_restore(self, plan: _Plan) -> pb.RestoreVolumeResponse:
         """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
         view, (key,) = self.store.view, plan.keys
         if not plan.is_claimed:
@@ -187,7 +187,7 @@ class Restores:
                 )
 
         # If the client leaves now, the clean-up has to know whether the move has begun.
-        await to_the_end(self.store.update(begin))
+        await run_to_completion(self.store.update(begin))
         await self._until(lambda: not _are_moving(view, plan))
         kept = []
         for key, old in before.items():
@@ -212,7 +212,7 @@ class Restores:
                 filled=plan.source(key), kept_as=kept_name(name, self.now()), mark=mark
             )
             call = pb.VolumeCall(name=name, install=install)
-            await to_the_end(complete_call(view, self.agents, plan.node.id, call))
+            await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
             kept += await self._kept(plan.node.id, install.kept_as, was_current=True)
         return kept
 
@@ -361,7 +361,9 @@ def _choose_node(view: Tables, key: VolumeKey) -> pb.Node:
     taken = {
         claim.spec.node_id for claim in view.volume_claims.find("name", key.name) if not claim.spec.released
     }
-    successors = {host.hostname for host in the_cluster(view).recovery.hosts if claimed_id in host.replaces}
+    successors = {
+        host.hostname for host in require_cluster(view).recovery.hosts if claimed_id in host.replaces
+    }
     candidates = [
         node
         for node in view.nodes

@@ -41,7 +41,7 @@ def sharing_warnings(
             continue
         placements = [each.task_template.placement for each in (spec, other)]
         shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
-        if shared and _may_be_apart(view, placements):
+        if shared and _may_use_different_nodes(view, placements):
             yield (
                 f"services {other.name} and {spec.name} share the local {describe_volumes(shared)}, but may "
                 "run on different nodes, and then do not see each other's data. To keep them on one node, "
@@ -58,7 +58,7 @@ def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
         if name not in known and not claim_of(view, VolumeKey(name))
     ]
     is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
-    if not names or is_decided or not _changes_nodes(spec) or not _may_be_apart(view, [placement]):
+    if not names or is_decided or not _changes_nodes(spec) or not _may_use_different_nodes(view, [placement]):
         return ""
     single = "" if placement.HasField("single_writer") else ". For a database, also use --single-writer"
     return (
@@ -120,7 +120,7 @@ def _binds_all(view: Tables, name: str, placements: list[pb.Placement]) -> bool:
     return has_claim and not any(map(ignores_claims, placements))
 
 
-def _may_be_apart(view: Tables, placements: list[pb.Placement]) -> bool:
+def _may_use_different_nodes(view: Tables, placements: list[pb.Placement]) -> bool:
     """False if the constraints of all these placements allow the same single node, or none."""
     if not all(placement.constraints for placement in placements):
         return True

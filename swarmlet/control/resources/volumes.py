@@ -16,7 +16,7 @@ from swarmlet.api.volumes import (
     volume_names,
 )
 from swarmlet.control import filters
-from swarmlet.control.base import ControlBase, in_turns
+from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -45,7 +45,7 @@ class Volumes(ControlBase):
         nodes = {find_host(view, each, own_id=self.consensus.node_id).id for each in desired.get("node", ())}
         names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
         response = pb.ListVolumesResponse()
-        async for name in in_turns(
+        async for name in cooperatively(
             sorted(n for n in names if filters.has_prefix(n, desired.get("name", ())))
         ):
             response.volumes.extend(v for v in copies_of(view, name) if not nodes or v.node_id in nodes)

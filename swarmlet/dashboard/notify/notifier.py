@@ -45,7 +45,7 @@ class Outage(NamedTuple):
     end: datetime
 
 
-async def keep_notifying(control: Control, now: Callable[[], datetime], outages: deque[Outage]) -> None:
+async def run_notifier(control: Control, now: Callable[[], datetime], outages: deque[Outage]) -> None:
     """Runs while this manager leads. Without a URL it only waits for one. Takes and posts the `outages`."""
     store = control.store
 

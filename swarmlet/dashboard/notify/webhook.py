@@ -50,7 +50,7 @@ def payload(
     """Returns the body of a post. `leader` is a host name: people know it better than the swarm's id."""
     sender = f"Swarm {cluster_id[:12]}, led by {shortened(leader, 64)}"
     share = (TEXT_LENGTH_MAX - len(_code_block(sender))) // len(news) - 1
-    body = "\n".join(shortened(_in_words(entry), share) for entry in news)
+    body = "\n".join(shortened(_describe_entry(entry), share) for entry in news)
     text = f"{body}\n{sender}"
     counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
     summary = ", ".join(f"{n} {word} problem{'s' if n > 1 else ''}" for word, n in sorted(counts.items()))
@@ -124,7 +124,7 @@ def _cut(text: str, bytes_max: int) -> str:
     return text.encode()[:bytes_max].decode(errors="ignore")
 
 
-def _in_words(entry: pb.NotifiedProblem) -> str:
+def _describe_entry(entry: pb.NotifiedProblem) -> str:
     if entry.is_resolved:
         return f"Resolved: {entry.title}"
     word = "Critical" if entry.severity == CRITICAL else "Warning"

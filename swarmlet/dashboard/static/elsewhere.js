@@ -3,7 +3,7 @@
 import { effect, signal } from "./vendor/preact.js";
 import { line, me, pass } from "./state.js";
 
-const PATIENCE_MS = 4000; // A daemon that is only started again is back by then.
+const TIMEOUT_MS = 4000; // A daemon that is only started again is back by then.
 const AGAIN_MS = 2000;
 const ANSWER_MS = 3000;
 
@@ -37,5 +37,5 @@ effect(() => {
   const { up, first } = line.value;
   clearTimeout(timer);
   if (up) other.value = null;
-  else if (!first) timer = setTimeout(search, PATIENCE_MS);
+  else if (!first) timer = setTimeout(search, TIMEOUT_MS);
 });

@@ -21,11 +21,11 @@ PARTS_OF_ROOM = 8
 """A share takes at most this part of what is left for shares, so that many nodes have some."""
 
 
-def lacking(view: Tables, network: pb.Network) -> list[str]:
+def nodes_without_block(view: Tables, network: pb.Network) -> list[str]:
     """The nodes that should have a share of the network, and do not."""
     if not networks.takes_standalone_containers(network) or not networks.is_allocated(network):
         return []
-    if not _room(network, addresses.shared(view, network.id)):
+    if not _unassigned_capacity(network, addresses.shared(view, network.id)):
         return []
     return [
         node.id
@@ -34,12 +34,12 @@ def lacking(view: Tables, network: pb.Network) -> list[str]:
     ]
 
 
-def is_to_be_had(view: Tables, network: pb.Network) -> bool:
+def has_free_block(view: Tables, network: pb.Network) -> bool:
     return _free_range(network, addresses.shared(view, network.id), _held_in(view, network, ())) is not None
 
 
 @edit
-def allot(tx: Transaction, node_ids: Iterable[str], network_id: str) -> None:
+def assign_blocks(tx: Transaction, node_ids: Iterable[str], network_id: str) -> None:
     """Gives each of the nodes its share, for as long as there are addresses."""
     network = tx.get(pb.Network, network_id)
     if network is None or not networks.is_allocated(network):
@@ -63,7 +63,7 @@ def allot(tx: Transaction, node_ids: Iterable[str], network_id: str) -> None:
 
 
 @edit
-def take_back(tx: Transaction, node_id: str, network_id: str) -> None:
+def release_block(tx: Transaction, node_id: str, network_id: str) -> None:
     """Takes the node's share of a removed network away."""
     node = tx.get(pb.Node, node_id)
     if node is None or tx.get(pb.Network, network_id) is not None:
@@ -79,7 +79,7 @@ def _pool(network: pb.Network) -> Pool:
     return next(pool for pool in pools if pool.subnet.version == 4)
 
 
-def _room(network: pb.Network, shared: int) -> int:
+def _unassigned_capacity(network: pb.Network, shared: int) -> int:
     """How many addresses may still become shares."""
     return max(0, _pool(network).capacity // 2 - shared)
 
@@ -89,7 +89,7 @@ def _held_in(view: Tables, network: pb.Network, given: Iterable[str]) -> Callabl
 
 
 def _free_range(network: pb.Network, shared: int, is_taken: Callable[[str], bool]) -> str | None:
-    capacity = _room(network, shared)
+    capacity = _unassigned_capacity(network, shared)
     if not capacity:
         return None
     desired = max(1, capacity // PARTS_OF_ROOM)

@@ -68,7 +68,7 @@ class Allocator:
                         yield "room", node.ingress.network.id
                     for block in node.shares:
                         yield "room", block.network_id
-                elif _came_to_networks(change.old, node):
+                elif _needs_attachments(change.old, node):
                     yield "node", node.id
             case pb.Cluster():
                 if change.old is None:
@@ -252,14 +252,17 @@ def _plan_address_blocks(view: Tables, network_id: str) -> list[Edit]:
     network = view.networks.get(network_id)
     if network is None:
         return [
-            address_blocks.take_back(node.id, network_id)
+            address_blocks.release_block(node.id, network_id)
             for node in view.nodes.find("share_network", network_id)
         ]
-    lacking = address_blocks.lacking(view, network)
-    if not lacking or not address_blocks.is_to_be_had(view, network):
+    lacking = address_blocks.nodes_without_block(view, network)
+    if not lacking or not address_blocks.has_free_block(view, network):
         return []
     starts = range(0, len(lacking), NODES_PER_EDIT_MAX)
-    return [address_blocks.allot(lacking[start : start + NODES_PER_EDIT_MAX], network_id) for start in starts]
+    return [
+        address_blocks.assign_blocks(lacking[start : start + NODES_PER_EDIT_MAX], network_id)
+        for start in starts
+    ]
 
 
 def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
@@ -273,8 +276,8 @@ def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
         held = {block.network_id for block in node.shares}
         for network in view.networks:
             may_share = networks.takes_standalone_containers(network) and networks.is_allocated(network)
-            if may_share and network.id not in held and address_blocks.is_to_be_had(view, network):
-                yield address_blocks.allot([node_id], network.id)
+            if may_share and network.id not in held and address_blocks.has_free_block(view, network):
+                yield address_blocks.assign_blocks([node_id], network.id)
 
 
 def _plan_predefined(view: Tables) -> list[Edit]:
@@ -298,7 +301,7 @@ def _has_networks(node: pb.Node) -> bool:
     return node.description.engine.runtime == networks.ATTACHED_RUNTIME
 
 
-def _came_to_networks(old: object, node: pb.Node) -> bool:
+def _needs_attachments(old: object, node: pb.Node) -> bool:
     if _has_networks(node) and not node.HasField("ingress"):
         return True
     return networks.is_attached(node) and not (isinstance(old, pb.Node) and networks.is_attached(old))

@@ -46,22 +46,22 @@ def plan_leases(view: Tables, node_id: str) -> list[Edit]:
     node = view.nodes.get(node_id)
     if node is None:
         return []
-    edits = [_take_back(node_id)] if _without_released(node) != node else []
+    edits = [_drop_released(node_id)] if _without_released(node) != node else []
     answers = {lease.id: lease for lease in node.leases}
     for request in node.description.lease_requests[: networks.LEASES_MAX]:
         answer = answers.get(request.id)
-        if answer is None or (answer.is_waiting and _has_news(view, request, answer)):
+        if answer is None or (answer.is_waiting and _is_answer_outdated(view, request, answer)):
             edits.append(_answer(node_id, request.id))
     return edits
 
 
-def _has_news(view: Tables, request: pb.AddressLease, answer: pb.AddressLease) -> bool:
+def _is_answer_outdated(view: Tables, request: pb.AddressLease, answer: pb.AddressLease) -> bool:
     obstacle = _obstacle(view, request)
     return obstacle is None or obstacle.error != answer.error
 
 
 @edit
-def _take_back(tx: Transaction, node_id: str) -> None:
+def _drop_released(tx: Transaction, node_id: str) -> None:
     node = tx.get(pb.Node, node_id)
     if node is not None and (changed := _without_released(node)) != node:
         tx.update(changed)

@@ -26,7 +26,7 @@ def is_allocated(view: Tables, service: pb.Service) -> bool:
     if not has_ports(service):
         return False
     try:
-        desired = {(network.id, family) for network, family in _virtual_places(view, service)}
+        desired = {(network.id, family) for network, family in _virtual_ip_networks(view, service)}
     except AllocationError:
         return False
     return desired == _virtual_ips(service).keys()
@@ -35,7 +35,7 @@ def is_allocated(view: Tables, service: pb.Service) -> bool:
 def check_virtual_ips(view: Tables, service: pb.Service) -> None:
     """Raises AllocationError if a virtual IP that the service lacks cannot be assigned."""
     held = _virtual_ips(service)
-    for network, family in _virtual_places(view, service):
+    for network, family in _virtual_ip_networks(view, service):
         if (network.id, family) not in held:
             addresses.check_capacity(view, network, [family])
 
@@ -46,7 +46,7 @@ def take_virtual_ips(tx: Transaction, service: pb.Service) -> list[pb.VirtualIP]
     return [
         held.get((network.id, family))
         or pb.VirtualIP(network_id=network.id, addr=addresses.take(tx, network.id, [family])[0])
-        for network, family in _virtual_places(tx.view, service)
+        for network, family in _virtual_ip_networks(tx.view, service)
     ]
 
 
@@ -55,7 +55,7 @@ def _virtual_ips(service: pb.Service) -> dict[tuple[str, int], pb.VirtualIP]:
     return {(vip.network_id, 6 if ":" in vip.addr else 4): vip for vip in service.endpoint.virtual_ips}
 
 
-def _virtual_places(view: Tables, service: pb.Service) -> Iterator[tuple[pb.Network, int]]:
+def _virtual_ip_networks(view: Tables, service: pb.Service) -> Iterator[tuple[pb.Network, int]]:
     """The networks on which the service is to have a virtual IP, and of which family."""
     endpoint = service.spec.endpoint_spec
     if endpoint.mode != pb.ENDPOINT_MODE_DNSRR:

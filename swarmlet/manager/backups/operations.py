@@ -17,7 +17,7 @@ from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.api.volumes import volume_keys
 from swarmlet.control.agents import TransientError
-from swarmlet.control.resources.clusters import the_cluster
+from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
@@ -172,7 +172,7 @@ class Operations:
 
     def _own_snapshots(self) -> list[str]:
         """Without a fixed host, restic would find no earlier snapshot, and read every file again."""
-        return ["--host", the_cluster(self._view).id, "--group-by", "host,paths,tags"]
+        return ["--host", require_cluster(self._view).id, "--group-by", "host,paths,tags"]
 
     async def _run(
         self,

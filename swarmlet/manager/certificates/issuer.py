@@ -70,7 +70,7 @@ _threads = ThreadPoolExecutor(ORDERS_MAX + 1, "certificates")
 _root_digest = lru_cache(maxsize=2)(root_digest)
 
 
-def real_outside(default_directory: str) -> Outside:
+def default_dependencies(default_directory: str) -> Outside:
     def connect(settings: pb.ACMEConfig, account_key_pem: bytes, binding_key: str) -> Session:
         # In a thread, and only on leaders that order.
         from swarmlet.manager.certificates.acme_client import AcmeSession

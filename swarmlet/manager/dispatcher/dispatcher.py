@@ -124,8 +124,8 @@ class Dispatcher:
             self.draining.clear()
             self.statuses.clear()
             for session in self.sessions:
-                # Through the pacer, so that they end before this manager computes anything as a leader again.
-                self.store.pacer.soon(partial(session.close, NotLeader()))
+                # Time-sliced, so that they end before this manager computes anything as a leader again.
+                self.store.time_slicer.soon(partial(session.close, NotLeader()))
 
     @property
     def leads(self) -> bool:
@@ -179,7 +179,7 @@ class Dispatcher:
                 call(value)
 
         for first in range(0, len(values), at_a_time):
-            await self.store.pacer.run(partial(call_some, first))
+            await self.store.time_slicer.run(partial(call_some, first))
 
     def _read_everything(self) -> None:
         self.router_secrets.invalidate()
@@ -434,7 +434,7 @@ class Dispatcher:
         period_seconds = self._jittered(self._period_seconds())
         await self._liveness.register(node_id, hello, hello.address or peer_address, period_seconds)
         begin = partial(self._begin_session, node_id, sink, hello, period_seconds)
-        return await begun(self.store.pacer, begin)
+        return await begun(self.store.time_slicer, begin)
 
     def _begin_session(
         self, node_id: str, sink: MessageSink, hello: pb.Hello, period_seconds: float
@@ -453,7 +453,7 @@ class Dispatcher:
         """Handles a message from the agent; an invalid one ends its session."""
         if session.closed.is_set() or not self.leads:
             return
-        self._liveness.heard(session.node_id, session.period_seconds)
+        self._liveness.record_heartbeat(session.node_id, session.period_seconds)
         try:
             self._receive(session, message)
         except SwarmletError as error:
@@ -461,12 +461,12 @@ class Dispatcher:
 
     def receive_heartbeat(self, session: Session) -> None:
         """Handles a heartbeat that another manager has already answered."""
-        self._liveness.heard(session.node_id, session.period_seconds)
+        self._liveness.record_heartbeat(session.node_id, session.period_seconds)
         self.heartbeat_delay_seconds.observe(session.note_heartbeat())
 
     def expect_back(self, session: Session) -> None:
         """Gives the node the full grace period to reconnect: it was not the node that ended its session."""
-        self._liveness.heard(session.node_id, session.period_seconds)
+        self._liveness.record_heartbeat(session.node_id, session.period_seconds)
 
     def _receive(self, session: Session, message: pb.AgentMessage) -> None:
         match message.WhichOneof("message"):
@@ -475,12 +475,12 @@ class Dispatcher:
                 self.heartbeat_delay_seconds.observe(session.note_heartbeat())
             case "status_report":
                 report = message.status_report
-                updates = validation.believable_updates(report, self.store.view.tasks)
+                updates = validation.valid_updates(report, self.store.view.tasks)
                 self.statuses.add(Report(session.node_id, updates, lambda: session.confirm(report.sequence)))
             case "applied":
                 session.applied(message.applied.version)
             case "usage":
-                self.usage.note(session.node_id, validation.believable_usage(message.usage), self._now())
+                self.usage.note(session.node_id, validation.valid_usage(message.usage), self._now())
             case "description":
                 validation.check_description(message.description)
                 self._descriptions.take(session, message.description)

@@ -66,7 +66,7 @@ class DrainingTasks:
             change.tasks -= left
         self._tasks |= left
         self._changes.append(_Change(revision, left, dict.fromkeys(self._unconfirmed(revision))))
-        self._end_what_is_confirmed()
+        self._finish_confirmed()
         self._poll_later()
 
     def _unconfirmed(self, revision: int) -> Iterator[str]:
@@ -91,7 +91,7 @@ class DrainingTasks:
                 del change.nodes[node_id]
                 is_last = is_last or not change.nodes
         if is_last:
-            self._end_what_is_confirmed()
+            self._finish_confirmed()
 
     def connected(self, node_id: str) -> None:
         """Waits for this node too: after a long absence it may have an old table."""
@@ -104,7 +104,7 @@ class DrainingTasks:
         self.slow_nodes.pop(node_id, None)
         for change in self._changes:
             change.nodes.pop(node_id, None)
-        self._end_what_is_confirmed()
+        self._finish_confirmed()
 
     def clear(self) -> None:
         for known in (self._tasks, self._changes, self.slow_nodes):
@@ -113,7 +113,7 @@ class DrainingTasks:
             self._looking.cancel()
             self._looking = None
 
-    def _end_what_is_confirmed(self) -> None:
+    def _finish_confirmed(self) -> None:
         ended = [change for change in self._changes if not change.nodes]
         self._changes = [change for change in self._changes if change.nodes]
         for task_id in [task_id for change in ended for task_id in sorted(change.tasks)]:
@@ -139,7 +139,7 @@ class DrainingTasks:
                     change.nodes[node_id] = now if session is not None and session.is_sent else None
                 elif now - reported_at >= NODE_SECONDS:
                     self._call_slow(node_id, change.revision)
-        self._end_what_is_confirmed()
+        self._finish_confirmed()
         self._poll_later()
 
     def _call_slow(self, node_id: str, revision: int) -> None:

@@ -77,7 +77,7 @@ class Liveness:
         """All nodes that are not DOWN; also some that were removed."""
         return set(self._deadlines)
 
-    def heard(self, node_id: str, period_seconds: float) -> None:
+    def record_heartbeat(self, node_id: str, period_seconds: float) -> None:
         """Call when the node gave a sign of life; it will give the next within `period_seconds`."""
         known = node_id in self._deadlines and node_id not in self._restarting
         self._restarting.discard(node_id)
@@ -97,7 +97,7 @@ class Liveness:
             if not self._answering[node_id]:
                 del self._answering[node_id]
                 if node_id in self._deadlines:
-                    self.heard(node_id, self._period_seconds())
+                    self.record_heartbeat(node_id, self._period_seconds())
 
     def removed(self, node_id: str) -> None:
         """Call when the node was removed from the cluster."""
@@ -112,12 +112,12 @@ class Liveness:
         """
         if self._store.view.nodes.get(node_id) is None:
             raise unknown_node(node_id)
-        self.heard(node_id, period_seconds)
+        self.record_heartbeat(node_id, period_seconds)
         async with self._locks[node_id]:
             # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
-            self.heard(node_id, period_seconds)
+            self.record_heartbeat(node_id, period_seconds)
             # Hardly any node comes back changed, and under a new leader all come back at once.
-            if await self._store.pacer.run(functools.partial(self._is_change, node_id, hello, address)):
+            if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, hello, address)):
                 await self._store.update(functools.partial(_make_ready, node_id, hello, address))
 
     def _is_change(self, node_id: str, hello: pb.Hello, address: str) -> bool:
@@ -133,7 +133,7 @@ class Liveness:
         if (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
             return
         async with self._locks[node_id]:
-            await self._store.update(functools.partial(_make_down, node_id, reason))
+            await self._store.update(functools.partial(_set_down, node_id, reason))
             self._deadlines.pop(node_id, None)
         log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
@@ -141,9 +141,9 @@ class Liveness:
         """Marks nodes DOWN when their time is over, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._clock.run())
-            group.create_task(self._judge())
+            group.create_task(self._watch_deadlines())
 
-    async def _judge(self) -> None:
+    async def _watch_deadlines(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             left_seconds = min(self._deadlines.values(), default=math.inf) - self._clock.time()
@@ -168,11 +168,11 @@ class Liveness:
     async def _expire(self, at: float) -> None:
         for node_id in self._answering:
             if node_id in self._deadlines:
-                self.heard(node_id, self._period_seconds())
+                self.record_heartbeat(node_id, self._period_seconds())
         late = [node_id for node_id, deadline in self._deadlines.items() if deadline <= at]
-        await asyncio.gather(*(self._take_down(node_id) for node_id in late))
+        await asyncio.gather(*(self._expire_node(node_id) for node_id in late))
 
-    async def _take_down(self, node_id: str) -> None:
+    async def _expire_node(self, node_id: str) -> None:
         async with self._locks[node_id]:
             if self._deadlines.get(node_id, math.inf) > self._clock.time():
                 return
@@ -184,7 +184,7 @@ class Liveness:
                 return
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
             try:
-                await self._store.update(functools.partial(_make_down, node_id, reason))
+                await self._store.update(functools.partial(_set_down, node_id, reason))
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
                 self._deadlines[node_id] = self._clock.time() + RETRY_SECONDS
@@ -244,7 +244,7 @@ def _as_ready(node: pb.Node, hello: pb.Hello, address: str) -> pb.Node:
     return changed
 
 
-def _make_down(node_id: str, reason: str, transaction: Transaction) -> None:
+def _set_down(node_id: str, reason: str, transaction: Transaction) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None or (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
         return

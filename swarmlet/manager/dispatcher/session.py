@@ -76,7 +76,7 @@ class Registry(Protocol):
 
 
 class MessageSink(Protocol):
-    """Where a session's messages go; its owner calls `Session.speak` again when there is room."""
+    """Where a session's messages go; its owner calls `Session.send_pending` again when there is room."""
 
     @property
     def is_full(self) -> bool: ...
@@ -92,11 +92,11 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-async def begun(pacer: TimeSlicer, begin: Callable[[], S]) -> S:
+async def begun(time_slicer: TimeSlicer, begin: Callable[[], S]) -> S:
     """The session that `begin` makes when its turn has come; closed if the caller is cancelled meanwhile."""
     sessions: list[S] = []
     try:
-        await pacer.run(lambda: sessions.append(begin()))
+        await time_slicer.run(lambda: sessions.append(begin()))
     except asyncio.CancelledError:
         for session in sessions:
             session.close()
@@ -239,7 +239,7 @@ class Session:
         self._source.caught_up(self)
         if self._holding_back is not None and len(self._deltas_of_version) < DELTAS_AHEAD_MAX:
             self._holding_back.cancel()
-            self._go_on()
+            self._resume()
 
     @property
     def confirmed_revision(self) -> int:
@@ -266,7 +266,7 @@ class Session:
 
     # ---- sending
 
-    def speak(self) -> None:
+    def send_pending(self) -> None:
         """Sends pending messages, unless the agent has not read the earlier ones yet."""
         if self.closed.is_set() or self._sink.is_full or not self._source.leads:
             return
@@ -329,7 +329,7 @@ class Session:
                     return []
                 self._difference_due = False
                 delta = self._network_assignments.send_deltas()
-                return [(_versioned(self._next_version()), delta)] if delta else self._nothing_new()
+                return [(_versioned(self._next_version()), delta)] if delta else self._no_changes()
             return self._own_difference()
         except ResyncRequired:
             return self._complete()
@@ -343,14 +343,14 @@ class Session:
         if loop.time() >= due:
             return False
         if self._holding_back is None:
-            self._holding_back = loop.call_at(due, self._go_on)
+            self._holding_back = loop.call_at(due, self._resume)
         return True
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._holding_back = None
         self.call()
 
-    def _nothing_new(self) -> list[_Parts]:
+    def _no_changes(self) -> list[_Parts]:
         if self._deltas_since is not None:
             self._deltas_since = None
             self._source.caught_up(self)
@@ -374,7 +374,7 @@ class Session:
         )
         self._clear_dirty()
         if not parts and not assignments.ListFields():
-            return self._nothing_new()
+            return self._no_changes()
         return self._numbered(assignments, parts)
 
     def _clear_dirty(self) -> None:

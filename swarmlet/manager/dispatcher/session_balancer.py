@@ -25,7 +25,7 @@ SENT_AGAIN_SECONDS = 300.0
 """An agent is not moved twice within this time: one that returns at once cannot reach the other manager."""
 
 
-async def keep_spread(sessions: Callable[[], Sessions], rng: random.Random) -> None:
+async def balance_sessions(sessions: Callable[[], Sessions], rng: random.Random) -> None:
     """Runs until cancelled, while this manager leads. `sessions` are those that can be moved."""
     loop = asyncio.get_running_loop()
     sent_at: dict[str, float] = {}

@@ -80,20 +80,20 @@ class Sessions:
         """Has the session send its messages a moment later, together with all others."""
         if not self._called:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * URGENT_SHARE_SECONDS)
-            asyncio.get_running_loop().call_later(delay_seconds, self._let_speak)
+            asyncio.get_running_loop().call_later(delay_seconds, self._flush_called)
         self._called[session] = None
 
     def call_later(self, session: Session) -> None:
         """The same for changes that no task waits for, with a delay that grows with the number of agents."""
         self._called_later[session] = None
-        self._begin_to_collect()
+        self._schedule_flush()
 
     def addresses_changed(self) -> None:
         """Has all sessions told later."""
         self._have_addresses_changed = True
-        self._begin_to_collect()
+        self._schedule_flush()
 
-    def _begin_to_collect(self) -> None:
+    def _schedule_flush(self) -> None:
         if self._later is None:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * SHARE_SECONDS)
             self._later = asyncio.get_running_loop().call_later(delay_seconds, self._call_all)
@@ -106,10 +106,10 @@ class Sessions:
         for session in called:
             session.call_with_deltas()
 
-    def _let_speak(self) -> None:
+    def _flush_called(self) -> None:
         called, self._called = self._called, {}
         for session in called:
-            self._store.pacer.soon(session.speak)
+            self._store.time_slicer.soon(session.send_pending)
 
     # ---- for other parts of the manager
 

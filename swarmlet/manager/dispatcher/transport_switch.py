@@ -41,7 +41,7 @@ def transport_for(nodes: int, current: pb.SessionTransport.ValueType) -> pb.Sess
     return pb.SESSION_TRANSPORT_GRPC if nodes <= SMALL_NODES_MAX else current
 
 
-async def keep_on_transport(leader: Leader, address: str) -> None:
+async def migrate_sessions(leader: Leader, address: str) -> None:
     """Has agents with the other transport connect again to `address`, the leader's. Runs until cancelled.
 
     A session that carries logs or a command in a task is left alone until these have ended.

@@ -64,14 +64,14 @@ def check_network_report(report: pb.NetworkReport) -> None:
     _check_size("a report of networks", report, NETWORK_REPORT_BYTES_MAX)
 
 
-def believable_usage(report: pb.UsageReport) -> list[pb.TaskUsage]:
+def valid_usage(report: pb.UsageReport) -> list[pb.TaskUsage]:
     """The entries that can be true. Raises InvalidArgument."""
     if len(report.tasks) > UPDATES_MAX:
         raise InvalidArgument(f"a report of more than {UPDATES_MAX} tasks")
     return [task for task in report.tasks if 0 <= task.nano_cpus <= RESOURCE_MAX]
 
 
-def believable_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.TaskStatusUpdate]:
+def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.TaskStatusUpdate]:
     """The updates of known tasks with known states, with their texts cut. Raises InvalidArgument."""
     if len(report.updates) > UPDATES_MAX:
         raise InvalidArgument(f"a report of more than {UPDATES_MAX} tasks")

@@ -126,11 +126,11 @@ def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
             (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
-            kind.sort(key=lambda t: _merit(s, t), reverse=True)
+            kind.sort(key=lambda t: _rank(s, t), reverse=True)
     return slot
 
 
-def _merit(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, str]]:
+def _rank(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, str]]:
     is_running = task.status.state == pb.TASK_STATE_RUNNING
     return (
         s.is_healthy(task),

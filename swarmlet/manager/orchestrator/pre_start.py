@@ -45,7 +45,7 @@ def plan_pre_start(s: PlanContext, plan: Plan) -> None:
         _watch(s, s.view.tasks.get(gate.step_task_id), plan)
     elif (earlier := next((t for t in tasks if not is_terminal(t.status.state)), None)) is None:
         plan.edits.append(_create(s))
-    elif _is_down_for_long(s, earlier.node_id, plan):
+    elif _is_down_past_grace(s, earlier.node_id, plan):
         plan.edits.append(_fail(s, f"an earlier run {_unknown(s, earlier)}"))
 
 
@@ -72,7 +72,7 @@ def _watch(s: PlanContext, task: pb.Task | None, plan: Plan) -> None:
     elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
         if _has_passed(s, time_of(task.created_at), NO_NODE_MAX, plan):
             plan.edits.append(_fail(s, status.err))
-    elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_for_long(s, task.node_id, plan):
+    elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(s, task.node_id, plan):
         plan.edits.append(_fail(s, f"it {_unknown(s, task)}"))
     elif is_to_run(task.desired_state) and _has_passed(s, time_of(since), nanoseconds(limit_ns), plan):
         # It fails once it has stopped: the agent then reports its output.
@@ -86,7 +86,7 @@ def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: Plan
     return False
 
 
-def _is_down_for_long(s: PlanContext, node_id: str, plan: Plan) -> bool:
+def _is_down_past_grace(s: PlanContext, node_id: str, plan: Plan) -> bool:
     """A daemon that is back soon reports how the task has ended. That of a removed node is orphaned."""
     node = s.view.nodes.get(node_id)
     if node is None or node.status.state != pb.NODE_STATE_DOWN:

@@ -53,14 +53,14 @@ def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
 
 
 def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
-    return restart.has_done_its_work(task) or (
+    return restart.is_finally_complete(task) or (
         task.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(task)
     )
 
 
-def goes_on(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
+def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
     """Whether the old task of a pair stays for now."""
-    if restart.has_done_its_work(new):
+    if restart.is_finally_complete(new):
         return False
     is_leaving = s.node_fit(old) is NodeFit.LEAVING
     if is_leaving and (new.takes_place_of or s.serves_while_leaving(new)):

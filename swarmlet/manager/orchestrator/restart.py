@@ -47,7 +47,7 @@ def start_is_due(task: pb.Task, now: datetime) -> bool:
     return not task.HasField("start_after") or is_over(time_of(task.start_after), delay, now)
 
 
-def has_done_its_work(task: pb.Task) -> bool:
+def is_finally_complete(task: pb.Task) -> bool:
     """Whether the task has completed, and its policy wants no other after a success."""
     condition = task.spec.restart_policy.condition
     return task.status.state == pb.TASK_STATE_COMPLETE and condition != pb.RESTART_CONDITION_ANY

@@ -27,7 +27,7 @@ from swarmlet.control.resources.revisions import network_names, rejoin_networks,
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
-from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
+from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import (
@@ -98,19 +98,19 @@ def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: Plan) -> Iter
     if not s.is_updating:
         # Nearly always, comparing revisions is enough to see that there is nothing to do.
         suspects = (slot for slot in slots if slot.outdated or not slot.current)
-        if any(_judge(s, slot).progress in (Progress.OUTDATED, Progress.IDLE) for slot in suspects):
+        if any(_classify_slot(s, slot).progress in (Progress.OUTDATED, Progress.IDLE) for slot in suspects):
             plan.edits.append(_set_status(s, pb.UPDATE_STATE_UPDATING, IN_PROGRESS))
         return
     judged: list[_Slot] = []
     for slot in slots:
-        judged.append(_judge(s, slot))
+        judged.append(_classify_slot(s, slot))
         yield
     if s.is_held_back:
         _plan_canaries(s, judged, plan)
     elif _stop_on_failure(s, judged, plan):
         return
-    elif any(map(_is_under_way, judged)):
-        _go_on(s, judged, plan)
+    elif any(map(_is_in_progress, judged)):
+        _advance(s, judged, plan)
     elif not judged or not all(slot.has_no_capacity for slot in judged):
         # Otherwise no slot has room for its task, so nothing that runs is updated yet.
         _finish(s, judged, plan)
@@ -134,11 +134,11 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
     if len(canaries) == len(judged) and not is_growing and not s.service.gate.HasField("held_at"):
         # Nothing is left to hold back. Scaling down does not end a hold, however.
         plan.edits.append(gate.promote(s))
-    elif any(map(_is_under_way, canaries)):
-        _go_on(s, canaries, plan)
+    elif any(map(_is_in_progress, canaries)):
+        _advance(s, canaries, plan)
         if is_held:
             plan.edits.append(gate.interrupt_hold(s))
-    elif not is_held and not _have_lasted(s, canaries, plan):
+    elif not is_held and not _is_monitor_over(s, canaries, plan):
         return
     elif not s.service.gate.rotated_secrets:
         _hold(s, len(canaries), len(judged), plan)
@@ -174,11 +174,11 @@ def _hold(s: PlanContext, canaries: int, slots: int, plan: Plan) -> None:
 # ---- judging
 
 
-def _is_under_way(slot: _Slot) -> bool:
+def _is_in_progress(slot: _Slot) -> bool:
     return slot.progress is not Progress.DONE or slot.replaced is not None
 
 
-def _judge(s: PlanContext, slot: SlotTasks) -> _Slot:
+def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
     is_outdated = [s.revision.is_outdated(task) for task in slot.tasks]
     # What came after the last task of another revision; earlier ones may be of an update long ago.
     since = max((i + 1 for i, outdated in enumerate(is_outdated) if outdated), default=0)
@@ -245,7 +245,7 @@ def _was_tried(s: PlanContext, ended: pb.Task) -> bool:
 def _has_failed(s: PlanContext, task: pb.Task) -> bool:
     if _has_no_node(s, task):
         return True
-    if not ended_by_itself(task) or has_done_its_work(task):
+    if not ended_by_itself(task) or is_finally_complete(task):
         return False
     if ended_at(task) < time_of(s.service.update_status.started_at):
         # The user who resumed a paused update knew what had failed before.
@@ -277,7 +277,7 @@ def _no_node_until(s: PlanContext, task: pb.Task) -> datetime:
 # ---- steps
 
 
-def _go_on(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+def _advance(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
     config = s.update_config
     delay = nanoseconds(config.delay_ns)
     busy = 0
@@ -312,7 +312,7 @@ def _replace(s: PlanContext, slot: _Slot) -> Edit:
     return replace(s, slot.old, is_canary=s.is_held_back, stop_old=False, waits_for=waits_for)
 
 
-def _have_lasted(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
+def _is_monitor_over(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
     """Whether the monitor time of all new tasks is over."""
     if again := [slot.old for slot in judged if slot.is_tried_again]:
         for task in filter(_waits_for_node, again):
@@ -327,7 +327,7 @@ def _have_lasted(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
 
 
 def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
-    if not _have_lasted(s, judged, plan):
+    if not _is_monitor_over(s, judged, plan):
         return
     if s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_ROLLBACK_COMPLETED, "rollback completed"))

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from swarmlet.api import pb
 from swarmlet.api.revision import revision_digest
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
-from swarmlet.manager.orchestrator.restart import has_done_its_work, nanoseconds
+from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.slot import replace, stable_for
 from swarmlet.manager.orchestrator.tasks import ended_by_itself, is_over, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
@@ -54,7 +54,7 @@ def _has_old_secret(s: PlanContext, task: pb.Task) -> bool:
 def _failure(s: PlanContext, slot: SlotTasks) -> pb.Task | None:
     began = time_of(s.service.update_status.started_at)
     new = (task for task in slot.tasks if time_of(task.created_at) >= began and not _has_old_secret(s, task))
-    return next((task for task in new if ended_by_itself(task) and not has_done_its_work(task)), None)
+    return next((task for task in new if ended_by_itself(task) and not is_finally_complete(task)), None)
 
 
 @edit

@@ -52,10 +52,10 @@ class ServiceController:
         old, value = change.old, change.current
         if isinstance(value, pb.Service):
             yield value.id
-        elif isinstance(value, pb.Node) and change.differs(_what_tasks_go_by):
+        elif isinstance(value, pb.Node) and change.differs(_placement_inputs):
             yield ("node", value.id)
         elif isinstance(value, pb.Task):
-            if value.service_id and self.is_own(value) and change.differs(_what_slots_go_by):
+            if value.service_id and self.is_own(value) and change.differs(_slot_inputs):
                 yield value.service_id
             is_there = change.new is not None and is_occupying(value)
             if isinstance(old, pb.Task) and is_occupying(old) and not is_there:
@@ -75,10 +75,10 @@ class ServiceController:
             case str(service_id):
                 service = view.services.get(service_id)
                 if service is not None and mode_of(service) in self.modes:
-                    self._plan_whole(PlanContext(view, service, now), plan)
+                    self._plan_all_slots(PlanContext(view, service, now), plan)
         return plan
 
-    def _plan_whole(self, s: PlanContext, plan: Plan) -> None:
+    def _plan_all_slots(self, s: PlanContext, plan: Plan) -> None:
         if gate.is_due(s.service):
             plan.edits.append(gate.review(s.service.id, s.now))
             return
@@ -92,7 +92,7 @@ def _is_at_gate(service: pb.Service) -> bool:
     return is_unseen(service) or is_held_back(service)
 
 
-def _what_slots_go_by(task: pb.Task) -> object:
+def _slot_inputs(task: pb.Task) -> object:
     return _progress(task), task.desired_state, task.node_id, bool(task.status.err)
 
 
@@ -104,7 +104,7 @@ def _progress(task: pb.Task) -> int:
     return (state >= pb.TASK_STATE_ASSIGNED) + (state >= pb.TASK_STATE_READY)
 
 
-def _what_tasks_go_by(node: pb.Node) -> object:
+def _placement_inputs(node: pb.Node) -> object:
     """The node's state, and everything that constraints look at."""
     return node.status.state, node.status.addr, node.spec, node.description
 

@@ -20,15 +20,15 @@ from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import exclusive_resources, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
-from swarmlet.manager.orchestrator.replacement import goes_on, may_be_joined, pair_of
+from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
     is_over,
-    let_run,
     new_task,
     shut_down,
     slot_is_free,
+    start_prepared,
     stop,
     time_of,
 )
@@ -46,16 +46,16 @@ def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
     if not desired:
         return
     new, old = pair_of(s, slot)
-    if old is not None and not goes_on(s, old, new, plan):
+    if old is not None and not keeps_old_task(s, old, new, plan):
         old = None
     plan.edits.extend(stop(task.id, s.now) for task in desired if task is not new and task is not old)
     if not s.is_healthy(new):
         _follow(s, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
-        _let_run_when_due(s, new, old, slot, plan)
+        _start_when_due(s, new, old, slot, plan)
 
 
-def _let_run_when_due(
+def _start_when_due(
     s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan
 ) -> None:
     if (backup_deadline := stopped_until(s.service, s.now)) is not None:
@@ -71,12 +71,12 @@ def _let_run_when_due(
         return
     if beside is not None and task.takes_place_of:
         return
-    if len(before) == 1 and _may_be_beside(s, task, before[0], slot):
+    if len(before) == 1 and _may_overlap(s, task, before[0], slot):
         # The old task may have a grace period of hours.
         before = []
     until = max((t for old in before if old is not beside and (t := waits_until(s, task, old))), default=None)
     if until is None:
-        plan.edits.append(let_run(task.id))
+        plan.edits.append(start_prepared(task.id))
     else:
         plan.requeue_at(until)
 
@@ -103,7 +103,7 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
     return s.now + STOP_WAIT_MAX if has_to_wait else None
 
 
-def _may_be_beside(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
+def _may_overlap(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
     """Whether the slot has run two tasks already, because one was to start first, or a node was lost."""
     if stopping.service_id != task.service_id or stopping.id == task.takes_place_of:
         return False

@@ -151,7 +151,7 @@ def new_task(
     """A task of the service as it is now, or of the revision of the task `like`.
 
     `run` is the iteration that a job's task is of. One that `has_to_wait` is prepared
-    ahead: see `let_run`. It is PENDING if it can have its addresses, which are taken in the
+    ahead: see `start_prepared`. It is PENDING if it can have its addresses, which are taken in the
     same transaction, and else NEW: then it waits for the allocator.
     """
     task = pb.Task(
@@ -167,7 +167,7 @@ def new_task(
     if run is not None:
         task.job_iteration.index = run
     has_to_wait = has_to_wait or stopped_until(service, now) is not None
-    task.desired_state = pb.TASK_STATE_READY if has_to_wait else _aim_of(task)
+    task.desired_state = pb.TASK_STATE_READY if has_to_wait else _target_state(task)
     task.status.state = pb.TASK_STATE_NEW
     task.status.message = "created"
     task.status.timestamp.FromDatetime(now)
@@ -207,7 +207,7 @@ def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task
     return task
 
 
-def _aim_of(task: pb.Task) -> pb.TaskState.ValueType:
+def _target_state(task: pb.Task) -> pb.TaskState.ValueType:
     return pb.TASK_STATE_COMPLETE if task.HasField("job_iteration") else pb.TASK_STATE_RUNNING
 
 
@@ -237,13 +237,13 @@ def stop(
 
 
 @edit
-def let_run(tx: Transaction, task_id: str) -> None:
+def start_prepared(tx: Transaction, task_id: str) -> None:
     """Lets a task that was prepared ahead go on from READY."""
     task = tx.get(pb.Task, task_id)
     if task is None or task.desired_state != pb.TASK_STATE_READY or is_terminal(task.status.state):
         return
     with tx.edit(task) as changed:
-        changed.desired_state = _aim_of(changed)
+        changed.desired_state = _target_state(changed)
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from swarmlet.api import networks, pb
 from swarmlet.api.constraints import Constraint, parse_constraints
-from swarmlet.api.departure import departure_in_words
+from swarmlet.api.departure import describe_departure
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import (
@@ -52,10 +52,10 @@ def _ready(task: pb.Task) -> Check:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
         is_exempt = is_router(task) or task.service_id == BACKUP_SERVICE
-        if is_up and is_exempt and not departure_in_words(account.node):
+        if is_up and is_exempt and not describe_departure(account.node):
             return ()
         return [
-            departure_in_words(account.node) or _STANDINGS[account.node.spec.availability]
+            describe_departure(account.node) or _STANDINGS[account.node.spec.availability]
             if is_up
             else "down"
         ]
@@ -307,7 +307,7 @@ class Pipeline:
                 return False
         return True
 
-    def obstacle(self, account: NodeInfo) -> str:
+    def rejection_reason(self, account: NodeInfo) -> str:
         """Why this node cannot run the task; empty if it can."""
         for reason, check in self._checks:
             if lacking := ", ".join(check(account)):

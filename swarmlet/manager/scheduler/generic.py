@@ -25,7 +25,7 @@ class ResourcePool:
             else:
                 self._amounts[resource.discrete.kind] += resource.discrete.value
 
-    def book(self, assigned: Iterable[pb.GenericResource], sign: int) -> None:
+    def reserve(self, assigned: Iterable[pb.GenericResource], sign: int) -> None:
         """Marks a task's resources as used or, with a `sign` of -1, as free."""
         for resource in assigned:
             if resource.HasField("named"):

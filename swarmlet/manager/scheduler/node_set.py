@@ -29,7 +29,7 @@ _Revision = tuple[str, int]
 
 
 class NodeInfo:
-    """One node as the filters see it; `give` books a task that this pass places there."""
+    """One node as the filters see it; `reserve` books a task that this pass places there."""
 
     def __init__(self, node: pb.Node, tasks: Iterable[pb.Task]) -> None:
         self.node = node
@@ -45,33 +45,33 @@ class NodeInfo:
         self._failures: dict[_Revision, list[datetime]] = {}
         for task in tasks:
             if is_occupying(task):
-                self._book(task, task.assigned_generic_resources, 1)
+                self._adjust_reserved(task, task.assigned_generic_resources, 1)
             elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED) and not task.one_off:
                 self._failures.setdefault(_revision(task), []).append(ended_at(task))
 
-    def give(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
+    def reserve(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
         """Books what the task would use here, so that no other task gets it."""
         reservation = Reservation(self, task, self.generic.choose(wanted_by(task)), takes_place_of)
-        self._book(task, reservation.generic, 1)
+        self._adjust_reserved(task, reservation.generic, 1)
         return reservation
 
-    def take_back(self, reservation: Reservation) -> None:
-        self._book(reservation.task, reservation.generic, -1)
+    def release(self, reservation: Reservation) -> None:
+        self._adjust_reserved(reservation.task, reservation.generic, -1)
 
     @contextmanager
     def without(self, tasks: Iterable[pb.Task]) -> Iterator[None]:
         """The node as it is once the given tasks of it are gone, for as long as the block lasts."""
         for task in tasks:
-            self._book(task, task.assigned_generic_resources, -1)
+            self._adjust_reserved(task, task.assigned_generic_resources, -1)
         yield
         for task in tasks:
-            self._book(task, task.assigned_generic_resources, 1)
+            self._adjust_reserved(task, task.assigned_generic_resources, 1)
 
-    def _book(self, task: pb.Task, generic: Iterable[pb.GenericResource], sign: int) -> None:
+    def _adjust_reserved(self, task: pb.Task, generic: Iterable[pb.GenericResource], sign: int) -> None:
         reserved = task.spec.resources.reservations
         self.nano_cpus -= sign * reserved.nano_cpus
         self.memory_bytes -= sign * reserved.memory_bytes
-        self.generic.book(generic, sign)
+        self.generic.reserve(generic, sign)
         for port, address in host_ports(task):
             self._host_ports[port][address] += sign
         # A task that is being stopped still uses the node, but is no reason to avoid it.
@@ -128,7 +128,7 @@ class NodeSet:
         """Brings the accounts up to date for a new pass, one after the other."""
         while self.booked:
             reservation = self.booked.pop()
-            reservation.account.take_back(reservation)
+            reservation.account.release(reservation)
             yield
         nodes = list(view.nodes)
         for node_id in self.accounts.keys() - {node.id for node in nodes}:

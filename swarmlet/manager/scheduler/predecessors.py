@@ -48,7 +48,7 @@ def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
     return old.id if old is not None and exclude_each_other(old, placed) else ""
 
 
-def home_of(view: Tables, task: pb.Task) -> str:
+def previous_node(view: Tables, task: pb.Task) -> str:
     """The node with the task's volumes, where the slot's last task ran; empty if it may go anywhere.
 
     For services that want their tasks to go back there, and for the first task after pre_start.

@@ -116,7 +116,7 @@ class Rebalancer:
         best = tree.take(successor, pipeline)
         if best is None:
             return None
-        best.account.take_back(best)
+        best.account.release(best)
 
         def places(node: pb.Node) -> list[tuple[str, ...]]:
             """From the widest to the narrowest that the scheduler compares; the last is the node."""

@@ -24,8 +24,8 @@ from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
 from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
-    home_of,
     predecessor_of,
+    previous_node,
     replaced_on_nodes,
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
@@ -105,10 +105,10 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
         for task in (task for task in waiting if not task.one_off):
             yield from _set_pending_reason(p, task, (TASKS_HELD, VOLUME))
         waiting = [task for task in waiting if task.one_off]
-    for group in _alike(waiting):
+    for group in _group_equivalent(waiting):
         others = []
         for task in _with_inherited(p.view, group):
-            if not (yield from _send_home(p, task)):
+            if not (yield from _place_with_volumes(p, task)):
                 others.append(task)
         yield from _place(p, others)
         yield None
@@ -133,7 +133,7 @@ def _left_its_node(change: Change) -> bool:
     return not isinstance(new, pb.Task) or not is_occupying(new) or old.desired_state != new.desired_state
 
 
-def _alike(waiting: list[pb.Task]) -> list[list[pb.Task]]:
+def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     """Tasks that every filter judges alike, together; those with a node of their own come first."""
     groups: dict[object, list[pb.Task]] = {}
     for task in waiting:
@@ -144,7 +144,7 @@ def _alike(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     return [sorted(tasks, key=lambda t: (t.slot, t.id)) for _, tasks in in_order]
 
 
-def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
+def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     """Places the task on the node with its volumes, or lets it wait for them; False if any node will do."""
     if not has_mounts(task):
         return False
@@ -155,13 +155,17 @@ def _send_home(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     if binding.problem:
         yield from _set_pending_reason(p, task, (binding.problem, VOLUME))
         return True
-    sticky_id = "" if binding.keys else home_of(p.view, task)
+    sticky_id = "" if binding.keys else previous_node(p.view, task)
     home = p.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
     obstacle = "the node was removed"
     if home is not None:
-        obstacle = Pipeline(task).obstacle(home)
-        if reservation := _in_place(p.view, task, p.node_set, home.node.id) if obstacle else home.give(task):
-            yield _book(p, reservation, binding)
+        obstacle = Pipeline(task).rejection_reason(home)
+        if (
+            reservation := _in_place(p.view, task, p.node_set, home.node.id)
+            if obstacle
+            else home.reserve(task)
+        ):
+            yield _reserve(p, reservation, binding)
             return True
         if _will_have_capacity(p.view, task, home):
             return True
@@ -202,7 +206,7 @@ def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "")
     if account is None:
         return None
     with account.without([old]):
-        return account.give(task, takes_place_of=old.id) if Pipeline(task).passes(account) else None
+        return account.reserve(task, takes_place_of=old.id) if Pipeline(task).passes(account) else None
 
 
 def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
@@ -228,7 +232,7 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
             continue
         reservation = tree.take(task, pipeline) or _in_place(p.view, task, p.node_set)
         if reservation is not None:
-            yield _book(p, reservation, binding)
+            yield _reserve(p, reservation, binding)
         elif taken and not candidates:
             yield from _set_pending_reason(
                 p, task, ("no suitable node (each has the volume of another replica)", VOLUME)
@@ -242,13 +246,13 @@ def _set_pending_reason(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterat
         yield _explain(task, why, p.now)
 
 
-def _book(p: _Pass, reservation: Reservation, binding: Binding) -> Edit:
+def _reserve(p: _Pass, reservation: Reservation, binding: Binding) -> Edit:
     """Notes the booking in the node set, and returns the edit that assigns the task."""
     node_id = reservation.account.node.id
     p.node_set.booked.append(reservation)
     p.bindings.plan(binding, node_id)
     stops_first = reservation.takes_place_of or has_to_stop_first(p.view, reservation.task, node_id)
-    home_id = "" if binding.keys else home_of(p.view, reservation.task)
+    home_id = "" if binding.keys else previous_node(p.view, reservation.task)
     left_on = p.view.hostname(home_id) if home_id not in ("", node_id) else ""
     return _assign(reservation, stops_first, binding.keys, left_on, p.now)
 

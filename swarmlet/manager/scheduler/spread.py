@@ -83,7 +83,7 @@ class Branch:
         if not self._heap:
             return None
         account = self._heap[0][1]
-        reservation = account.give(task)
+        reservation = account.reserve(task)
         self.tasks += 1
         if pipeline.passes(account):
             heapq.heapreplace(self._heap, (self._rank(account), account))

@@ -102,7 +102,7 @@ class IpvsBalancer:
         self._marks.remove()
         _write_routes({})
         with IpvsSocket() as ipvs:
-            ipvs.run(ipvs_netlink.delete_service(mark) for mark in _ours(known, left))
+            ipvs.run(ipvs_netlink.delete_service(mark) for mark in _own_services(known, left))
 
     def close(self) -> None:
         """Nothing stays open: every call has a socket of its own."""
@@ -111,7 +111,7 @@ class IpvsBalancer:
 
     def _write_all(self, desired: Mapping[Address, VirtualService]) -> None:
         marked = self._marks.present()
-        ours = _ours(desired, self._services or {}, marked or {})
+        ours = _own_services(desired, self._services or {}, marked or {})
         self._services = None
         with IpvsSocket() as ipvs:
             ipvs.write_settings()
@@ -162,7 +162,7 @@ class IpvsBalancer:
     def _broken(self, known: Mapping[Address, VirtualService]) -> set[Address]:
         """The services that are not in the kernel as they were written."""
         with IpvsSocket() as ipvs:
-            settled = ipvs.settings_stand()
+            settled = ipvs.has_expected_settings()
         if not settled or self._iptables.differing():
             return set(known) or {IPv4Address(0)}
         named = set()
@@ -183,7 +183,7 @@ def has_ipvs_rules() -> bool:
         return False
 
 
-def _ours(*vips: Collection[Address]) -> Kernel:
+def _own_services(*vips: Collection[Address]) -> Kernel:
     """The services that the kernel has for these virtual IPs."""
     marks = {int(vip) for some in vips for vip in some}
     found = ipvs_netlink.services()

@@ -22,7 +22,7 @@ from ipaddress import ip_address
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.libnftables import Nft
-from swarmlet.network.netfilter.nft_elements import is_led_to
+from swarmlet.network.netfilter.nft_elements import is_chained_map
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.traffic import Traffic
@@ -199,6 +199,6 @@ def _backends_in(listed: Iterable[tuple[str, str, str]]) -> dict[Address, set[Ad
     """The backends that the kernel has for each virtual IP."""
     found: dict[Address, set[Address]] = defaultdict(set)
     for name, key, backend in listed:
-        if is_led_to(name):
+        if is_chained_map(name):
             found[ip_address(key.partition(" ")[0])].add(ip_address(backend))
     return found

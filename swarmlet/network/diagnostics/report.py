@@ -24,7 +24,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.network.desired_state import vtep_of
 from swarmlet.network.diagnostics import probes
 from swarmlet.network.ingress.namespace import Names
-from swarmlet.network.ingress.published_ports import own_place
+from swarmlet.network.ingress.published_ports import own_attachment
 from swarmlet.network.netlink import underlay
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.netlink.rtnetlink import RouteSocket
@@ -108,7 +108,7 @@ async def diagnose(
     desired = frozenset(examination.network_ids)
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
     report.underlay_interface = await asyncio.to_thread(_interface_name, address)
-    async with _own_vantage(node_id, table) as own:
+    async with _ingress_probe_sources(node_id, table) as own:
         vantages = [*containers, *own]
         attached: dict[str, set[IPv4Address]] = defaultdict(set)
         for source in vantages:
@@ -137,9 +137,11 @@ async def diagnose(
 
 
 @asynccontextmanager
-async def _own_vantage(node_id: str, table: EndpointTable) -> AsyncGenerator[list[ProbeSource], None]:
+async def _ingress_probe_sources(
+    node_id: str, table: EndpointTable
+) -> AsyncGenerator[list[ProbeSource], None]:
     """The node's own place on the ingress network, if it has one."""
-    place, path = own_place(table, node_id), Names.of(node_id).namespace
+    place, path = own_attachment(table, node_id), Names.of(node_id).namespace
     if place is None or not is_sandbox(path):
         yield []
         return

@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 
 class ContainerNames:
-    """`open`, then `mend` now and then, then `close` and `let_go`.
+    """`open`, then `repair` now and then, then `close` and `release`.
 
     A container's programs ask the engine's resolver. This one answers cluster names in its place, because the
     engine does not forward every name that it does not know, such as those without a dot if `ndots` is set.
@@ -88,18 +88,18 @@ class ContainerNames:
 
     # ---- in the namespace's thread
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         for listener in self._listeners:
-            listener.let_go()
+            listener.release()
 
     def clear(self) -> None:
         """Removes the rules, so that the container keeps the engine's names without the cluster's."""
         for listener in self._listeners:
             listener.clear()
 
-    def mend(self) -> bool:
+    def repair(self) -> bool:
         """Returns whether there was something to repair."""
-        return sum(listener.mend() for listener in self._listeners) > 0
+        return sum(listener.repair() for listener in self._listeners) > 0
 
 
 class _Listener:
@@ -146,7 +146,7 @@ class _Listener:
 
     # ---- in the namespace's thread
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         if self._nft is not None:
             self._nft.close()
         self._nft = None
@@ -164,7 +164,7 @@ class _Listener:
             udp, tcp = _bound(0)
             self._port = udp.getsockname()[1]
             self._nft = Nft()
-            self.mend()
+            self.repair()
         except FailedPrecondition as error:
             self._nft = None
             udp.close()
@@ -182,7 +182,7 @@ class _Listener:
             udp, tcp = _bound(_PORT)
         return udp, tcp
 
-    def mend(self) -> bool:
+    def repair(self) -> bool:
         if self._nft is None:
             return False
         table = self._table
@@ -203,10 +203,10 @@ class _Listener:
             f"add chain {table} output {{ type nat hook output priority -110; policy accept; }}\n"
             + "\n".join(leads)
         )
-        self._cut_loose()
+        self._flush_conntrack()
         return True
 
-    def _cut_loose(self) -> None:
+    def _flush_conntrack(self) -> None:
         """Makes conntrack forget earlier sockets, to which it would send clients that reuse a port."""
         requested, answering = IPv4Address(self._requested), IPv4Address(RESOLVER_ADDRESS)
         try:

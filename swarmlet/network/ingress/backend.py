@@ -102,7 +102,7 @@ class PortBackend:
     may_have_been_used: Callable[[], bool] = lambda: True
     """Whether a predecessor may have used this back end on this host."""
 
-    def try_out(self) -> None:
+    def self_test(self) -> None:
         """Tries everything once in the calling thread's namespace. Raises FailedPrecondition."""
         with netlink("an interface to be up") as kernel:
             # IPVS refuses a backend without a route, so some interface has to be up.

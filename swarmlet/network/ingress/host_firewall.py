@@ -41,7 +41,7 @@ class DockersAddress:
 
         A host without nftables publishes ports all the same, with a warning.
         """
-        rules = _rules(self._link, self._namespace, _dockers_address(kernel))
+        rules = _rules(self._link, self._namespace, _docker_ingress_address(kernel))
         try:
             repaired = self._opened().write(rules, {}, verify=True)
         except FailedPrecondition as error:
@@ -69,7 +69,7 @@ class DockersAddress:
         return self._table
 
 
-def _dockers_address(kernel: IPRoute) -> IPv4Address:
+def _docker_ingress_address(kernel: IPRoute) -> IPv4Address:
     """The one after the bridge's own, which Docker gives to its ingress namespace."""
     for each in kernel.get_addr(family=2, label=GATEWAY_BRIDGE):
         return IPv4Address(each.get_attr("IFA_LOCAL")) + 1

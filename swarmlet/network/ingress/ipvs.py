@@ -29,7 +29,7 @@ from pathlib import Path
 
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
-from swarmlet.network.ingress.policy_routing import IptablesReturns, try_out
+from swarmlet.network.ingress.policy_routing import IptablesReturns, self_test
 from swarmlet.network.netfilter.iptables import Iptables, Rules
 from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipset import PORTS, IpSet, Port
@@ -167,7 +167,7 @@ IPVS = PortBackend(
     "ipvs",
     _HostRules,
     _InnerRules,
-    try_returns=partial(try_out, IptablesReturns),
+    try_returns=partial(self_test, IptablesReturns),
     guard=_guard,
     may_have_been_used=Path("/proc/net/ip_vs").exists,
 )
@@ -251,7 +251,7 @@ def _differing_services(known: Services) -> int:
     found = _present()
     differing = sum(found.get(each) != known.get(each) for each in found.keys() | known.keys())
     with IpvsSocket() as ipvs:
-        settled = ipvs.settings_stand()
+        settled = ipvs.has_expected_settings()
     return differing + (not settled or _REFUSALS_HELD_BACK.read_text().strip() != "0")
 
 

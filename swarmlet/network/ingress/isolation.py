@@ -40,7 +40,7 @@ class TargetPort(NamedTuple):
 
 def ingress_filter() -> NftablesFilter | IptablesFilter:
     """The filter for the calling thread's namespace. Blocking, like its methods, which run in that thread."""
-    return NftablesFilter() if _nftables_can() else IptablesFilter()
+    return NftablesFilter() if _nftables_works() else IptablesFilter()
 
 
 class NftablesFilter:
@@ -110,14 +110,14 @@ def target_elements(ports: Iterable[TargetPort]) -> Elements:
 
 
 @functools.cache
-def _nftables_can() -> bool:
-    def try_out() -> None:
+def _nftables_works() -> bool:
+    def self_test() -> None:
         rules = NftablesFilter()
         rules.write(IPv4Interface("192.0.2.1/24"), [TargetPort("tcp", 80)])
         rules.close()
 
     try:
-        namespaces.scratch(try_out)
+        namespaces.scratch(self_test)
     except FailedPrecondition as error:
         log.info("tasks on the ingress network are isolated with iptables", reason=str(error))
         return False

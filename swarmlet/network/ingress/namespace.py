@@ -84,7 +84,7 @@ class HostSide:
         """The state of all rules when DOCKER-USER was last found missing."""
         self._forwarding_was_off = False
 
-    def stands(self) -> bool:
+    def exists(self) -> bool:
         """Whether there is a namespace, and a link to it from here."""
         return namespaces.is_sandbox(self._names.namespace) and _index(self._names.link) is not None
 
@@ -119,7 +119,7 @@ class HostSide:
                 f"conf/{self._names.link}/rp_filter": _LOOSE,
             }
         )
-        return missing + self._let_through()
+        return missing + self._allow_forwarding()
 
     def plug(self, interface: str) -> None:
         """Moves an interface into the ingress namespace, in place of the present one."""
@@ -151,7 +151,7 @@ class HostSide:
             _set({"ip_forward": "0"})
         self._forwarding_was_off = False
 
-    def _let_through(self) -> int:
+    def _allow_forwarding(self) -> int:
         """Accepts the link's packets, since the engine makes FORWARD drop all that it does not know."""
         # DOCKER-USER may appear later, with an engine that starts after the daemon.
         if not has_iptables() or (self._without_users is not None and self._without_users == rule_state()):

@@ -18,7 +18,7 @@ from ipaddress import IPv4Address
 
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
-from swarmlet.network.ingress.policy_routing import NftablesReturns, try_out
+from swarmlet.network.ingress.policy_routing import NftablesReturns, self_test
 from swarmlet.network.netfilter.ruletable import (
     ElementKey,
     Elements,
@@ -206,4 +206,4 @@ class _InnerRules:
 
 
 # It needs no `guard`: its own rules on the host do the same.
-NFTABLES = PortBackend("nftables", _HostRules, _InnerRules, try_returns=partial(try_out, NftablesReturns))
+NFTABLES = PortBackend("nftables", _HostRules, _InnerRules, try_returns=partial(self_test, NftablesReturns))

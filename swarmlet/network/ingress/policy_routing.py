@@ -86,7 +86,7 @@ class ReturnPaths:
     def __init__(self, address: IPv4Address) -> None:
         """`address`: the task's own on the ingress network."""
         self._address = address
-        self._rules = NftablesReturns() if _nftables_can() else IptablesReturns()
+        self._rules = NftablesReturns() if _nftables_works() else IptablesReturns()
         self._nodes: frozenset[IPv4Address] | None = None
         self._stood: frozenset[bytes] = frozenset()
         """The kernel's state when it was last found complete, and did not change during the check."""
@@ -120,7 +120,7 @@ class ReturnPaths:
         if known is None:
             return 0
         if repaired:
-            log.warning("repaired the return routes to clients", address=str(self._address), places=repaired)
+            log.warning("repaired the return routes to clients", address=str(self._address), repairs=repaired)
         return repaired
 
     def close(self) -> None:
@@ -211,7 +211,7 @@ class NftablesReturns:
         self._table.close()
 
 
-def try_out(make: Callable[[], NftablesReturns | IptablesReturns]) -> None:
+def self_test(make: Callable[[], NftablesReturns | IptablesReturns]) -> None:
     """Writes such rules in the calling thread's namespace. Raises FailedPrecondition."""
     rules = make()
     anybody = IPv4Interface("192.0.2.1/24")
@@ -220,9 +220,9 @@ def try_out(make: Callable[[], NftablesReturns | IptablesReturns]) -> None:
 
 
 @functools.cache
-def _nftables_can() -> bool:
+def _nftables_works() -> bool:
     try:
-        namespaces.scratch(lambda: try_out(NftablesReturns))
+        namespaces.scratch(lambda: self_test(NftablesReturns))
     except (FailedPrecondition, OSError) as error:
         log.info("return routes to clients use iptables", reason=str(error))
         return False

@@ -81,7 +81,7 @@ class PublishedPorts:
             log.warning("the kernel cannot publish ports; the daemon does", reason=reason)
             return
         self._ingress = Ingress(self._node_id, self._attach, backend=backend)
-        log.info("the kernel publishes ports", by=backend.name, reason=reason)
+        log.info("the kernel publishes ports", backend=backend.name, reason=reason)
 
     async def resume(self, table: EndpointTable) -> None:
         """Serves IPv6 clients by a predecessor's last table, as the kernel does the others, until `sync`."""
@@ -103,14 +103,14 @@ class PublishedPorts:
         services = in_kernel(table)
         ports = {key: port for each in self._forwards.read(services) for key, port in each.items()}
         try:
-            return await self._ingress.sync(own_place(table, self._node_id), ports, verify=verify)
+            return await self._ingress.sync(own_attachment(table, self._node_id), ports, verify=verify)
         finally:
             await self._sync_ipv6(table, services, verify=verify)
 
     async def _sync_ipv6(
         self, table: EndpointTable, services: list[pb.ServiceEndpoints], *, verify: bool
     ) -> None:
-        place = own_place(table, self._node_id)
+        place = own_attachment(table, self._node_id)
         await self.ipv6.sync(replace(table, services=services), place, verify=verify)
 
     def errors(self) -> list[str]:
@@ -170,7 +170,7 @@ async def probe_published(
     if not service_id and table.ingress_id not in ("", *examination.network_ids):
         return pb.NetworkReport()
     services = [each for each in in_kernel(table) if service_id in ("", each.service_id)]
-    has_place = own_place(table, node_id) is not None
+    has_place = own_attachment(table, node_id) is not None
     forwards = ingress_ports(services, table.ingress_id) if has_place else {}
     anywhere = from_here(str(address))
 
@@ -204,7 +204,7 @@ async def probe_published(
     )
 
 
-def own_place(table: EndpointTable, node_id: str) -> IngressNetwork | None:
+def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
     """The node's own place on the ingress network."""
     own = table.nodes.get(node_id)
     if own is None or not own.ingress_address or not table.ingress_id:
@@ -226,7 +226,7 @@ def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
     ]
 
 
-def ways_back(table: EndpointTable) -> list[IPv4Address] | None:
+def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
     """The nodes' own addresses on the ingress network; None if no service preserves its clients' addresses.
 
     If one service does, all tasks get the ways back: this node may learn which tasks serve that service only

@@ -107,7 +107,7 @@ async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
     reasons = []
     for backend in (each for each in BACKENDS if wanted in (AUTO, each.name)):
         try:
-            await asyncio.to_thread(scratch, backend.try_out)
+            await asyncio.to_thread(scratch, backend.self_test)
         except (FailedPrecondition, OSError) as error:
             reasons.append(str(error))
         else:
@@ -170,8 +170,8 @@ class Ingress:
         repaired += await self._namespace().run(partial(self._write_inner, network, desired, verify=verify))
         repaired += await self._host.run(partial(self._write_host, desired, verify=verify))
         if not self._is_alone:
-            await self._namespace().run(partial(self._leave_others, inside=True))
-            await self._host.run(partial(self._leave_others, inside=False))
+            await self._namespace().run(partial(self._remove_other_backends, inside=True))
+            await self._host.run(partial(self._remove_other_backends, inside=False))
             self._is_alone = True
         changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
@@ -212,7 +212,7 @@ class Ingress:
         missing = 0
         if self._inside is not None:
             missing += await self._inside.run(self._within.hold)
-        stands = await self._host.run(self._outside.stands)
+        stands = await self._host.run(self._outside.exists)
         if stands and first:
             self._inside = await asyncio.to_thread(Namespace, self._path)
         if not stands or not await self._namespace().run(self._within.has_link):
@@ -223,10 +223,10 @@ class Ingress:
         missing += await self._host.run(self._outside.settle)
         missing += await self._namespace().run(self._within.settle)
         if missing and not first:
-            log.warning("repaired the rules for published ports", link=self._link, places=missing)
+            log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
         return 0 if first else missing
 
-    def _leave_others(self, *, inside: bool) -> None:
+    def _remove_other_backends(self, *, inside: bool) -> None:
         """Removes the rules of other back ends. A predecessor may have used one."""
         for other in BACKENDS:
             if other is not self._backend:
@@ -281,7 +281,7 @@ class Ingress:
     def _remove_host(self) -> None:
         host_rules, self._host_rules = self._host_rules, None
         (host_rules or self._backend.on_host(self._link)).remove()
-        self._leave_others(inside=False)
+        self._remove_other_backends(inside=False)
         self._outside.remove()
 
     async def _forget_flows(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:

@@ -47,7 +47,7 @@ class Generations:
     def __init__(self) -> None:
         self._known: dict[str, int] = {}
 
-    def stands(self, table: str) -> bool:
+    def is_intact(self, table: str) -> bool:
         """Whether the table is certainly still as it was written. Raises BalancerFailed."""
         return self._known.get(table) == generation()
 

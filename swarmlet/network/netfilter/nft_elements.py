@@ -27,7 +27,7 @@ _GOTO = -4
 _ELEMENTS_PER_MESSAGE_MAX = 256
 
 
-def is_led_to(name: str) -> bool:
+def is_chained_map(name: str) -> bool:
     """Whether packets are looked up in this map only after an element of another map has led them there.
 
     When that element changes, packets on their way may have found the old one. So the elements that it led

@@ -99,7 +99,7 @@ class RuleTable(Generic[K, V]):
         self._commands = ""
         self._known: dict[K, V] | None = None
         self._left: Elements = {}
-        """Old elements that stay in the kernel until the next change, see `elements.is_led_to`."""
+        """Old elements that stay in the kernel until the next change, see `elements.is_chained_map`."""
         self._listed: frozenset[str] = frozenset()
 
     def write(self, commands: str, desired: Mapping[K, V], *, verify: bool = False) -> int:
@@ -112,7 +112,7 @@ class RuleTable(Generic[K, V]):
         if verify and self._known is not None:
             repaired = self._broken(self._known)
             if repaired:
-                log.warning("repairing rules", table=self._table, places=repaired)
+                log.warning("repairing rules", table=self._table, repairs=repaired)
                 self._known = None
         if not self._change(commands, desired):
             self._write_all(commands, desired)
@@ -143,11 +143,11 @@ class RuleTable(Generic[K, V]):
         if commands == self._commands:
             return True
         added = commands.removeprefix(f"{self._commands}\n")
-        if added == commands or not self._generations.stands(self._table):
+        if added == commands or not self._generations.is_intact(self._table):
             return False
         self._generations.transact(self._table, lambda: self._nft.run(added))
         self._learn_rules(commands)
-        return self._generations.stands(self._table)
+        return self._generations.is_intact(self._table)
 
     def _exchange(self, before: Elements, after: Elements) -> None:
         if before == after:
@@ -156,7 +156,7 @@ class RuleTable(Generic[K, V]):
         left = {
             element: value
             for element, value in before.items()
-            if element not in after and nft_elements.is_led_to(element.name)
+            if element not in after and nft_elements.is_chained_map(element.name)
         }
         # Elements that stay are not touched: they may have counters.
         out = [_packed(e, value) for e, value in held.items() if e not in left and after.get(e) != value]
@@ -212,7 +212,7 @@ class RuleTable(Generic[K, V]):
 
     def _broken(self, known: Mapping[K, V]) -> int:
         """How many keys' elements in the kernel differ from what was written."""
-        if self._generations.stands(self._table):
+        if self._generations.is_intact(self._table):
             return 0
         self._generations.assume(self._table)
         objects = self._nft.listed(f"list table {self._table}")

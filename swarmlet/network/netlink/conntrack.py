@@ -91,7 +91,7 @@ def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
             for backend in backends
         }
         addresses = {address for address, _ in desired}
-        _forget(partial(_leads_there, desired), addresses, family, _OF_UDP, _UNANSWERED)
+        _forget(partial(_matches_flow, desired), addresses, family, _OF_UDP, _UNANSWERED)
 
 
 def reset(stay: Mapping[Address, Collection[Address]]) -> None:
@@ -161,7 +161,7 @@ def forget_sockets(requested: IPv4Address, answering: IPv4Address, port: int) ->
     _forget(is_elsewhere, {answering.packed}, socket.AF_INET, _OF_UDP)
 
 
-def _leads_there(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
+def _matches_flow(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
     return not flow.is_connection and flow.ends in ends
 
 

@@ -221,7 +221,7 @@ class IpvsSocket:
         except OSError as error:
             raise BalancerFailed(f"IPVS cannot be set up: {error}") from error
 
-    def settings_stand(self) -> bool:
+    def has_expected_settings(self) -> bool:
         """Whether the settings are as `write_settings` writes them. Raises BalancerFailed."""
         try:
             set_so = all(

@@ -74,7 +74,7 @@ class EntryDiff(NamedTuple):
         return Entries(forwarding, neighbours)
 
 
-def turn_between(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> EntryDiff:
+def diff_peers(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> EntryDiff:
     """`entries` are those of `before`."""
     differing = before ^ after
     macs = {peer.mac for peer in differing}

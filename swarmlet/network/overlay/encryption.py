@@ -192,7 +192,7 @@ class Encryption:
 
         If it raises, there must be no encrypted network.
         """
-        with _doing("requiring encryption") as kernel:
+        with _ipsec_socket("requiring encryption") as kernel:
             self._may_be_there = True
             mended = self._guard.settle(_GUARD_RULES)
             steps = policy_steps(xfrm.list_policies(kernel), drift=self.is_required)
@@ -214,7 +214,7 @@ class Encryption:
             return Repairs()
         if changed or self._wanted is None:
             self._wanted = desired_states(peering)
-        with _doing("setting the keys") as kernel:
+        with _ipsec_socket("setting the keys") as kernel:
             found = xfrm.list_states(kernel)
             done = _do(kernel, state_steps(self._wanted, before, found, settle=verify))
         self._peering = peering
@@ -227,7 +227,7 @@ class Encryption:
             return 0
         count = 0
         # If the kernel has no IPsec, there is nothing to remove.
-        with suppress(OverlayUnsupported), _doing("removing it") as kernel:
+        with suppress(OverlayUnsupported), _ipsec_socket("removing it") as kernel:
             states = [xfrm.remove_state(state) for state in xfrm.list_states(kernel)]
             policies = [xfrm.remove_policy(policy) for policy, _ in xfrm.list_policies(kernel)]
             count = len(states) + len(policies)
@@ -242,7 +242,7 @@ class Encryption:
 
     def differences(self) -> list[Difference]:
         """What `require` and `sync` would repair."""
-        with _doing("reading what the kernel has") as kernel:
+        with _ipsec_socket("reading what the kernel has") as kernel:
             steps = policy_steps(xfrm.list_policies(kernel), drift=True)
             if self._wanted is not None:
                 steps += state_steps(self._wanted, self._wanted, xfrm.list_states(kernel), settle=False)
@@ -259,7 +259,7 @@ class Encryption:
 
 
 @contextmanager
-def _doing(what: str) -> Iterator[RouteSocket]:
+def _ipsec_socket(what: str) -> Iterator[RouteSocket]:
     """A socket for IPsec. Raises OverlayFailed for everything that the kernel refuses meanwhile."""
     what = f"encryption of networks: {what}"
     try:

@@ -93,7 +93,7 @@ class OverlayNetwork(LinkNamespace):
             requested = None if last is None else self._change(spec, last)
             repairs, desired = requested or (Repairs(), compare.entries_of(spec.peers))
             if requested is None or verify:
-                repairs += self._mend(spec, desired, is_first=last is None, drift=requested is not None)
+                repairs += self._repair(spec, desired, is_first=last is None, drift=requested is not None)
         self._last = Synced(spec, desired)
         return repairs
 
@@ -101,7 +101,7 @@ class OverlayNetwork(LinkNamespace):
         """The next sync replaces the VXLAN device; containers keep their interfaces. Any thread."""
         self.vxlan, self._last = vxlan, None
 
-    def stands_at(self, spec: OverlaySpec) -> bool:
+    def is_synced_to(self, spec: OverlaySpec) -> bool:
         """Whether the last sync was the same, and succeeded. Any thread."""
         return self._last is not None and self._last.spec == spec
 
@@ -163,7 +163,7 @@ class OverlayNetwork(LinkNamespace):
                 self._do([links.set_down(vxlan)])
         self._last = None
 
-    def dismantle(self) -> None:
+    def teardown(self) -> None:
         """Removes the devices and releases the namespace. Call `close` afterwards."""
         with failing_as(self._id, "removing it"):
             # Other processes may keep the namespace alive, but the VNI has to become free.
@@ -177,13 +177,13 @@ class OverlayNetwork(LinkNamespace):
         vxlan = links.find_link(self.kernel, name=VXLAN)
         if vxlan is None or spec.gateways != last.spec.gateways:
             return None
-        turn = compare.turn_between(last.spec.peers, spec.peers, last.entries)
+        turn = compare.diff_peers(last.spec.peers, spec.peers, last.entries)
         changes = compare.changes_of(vxlan.index, turn)
         if self.kernel.apply(changes):
             return None
         return Repairs(changed=len(changes)), turn.applied_to(last.entries)
 
-    def _mend(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
+    def _repair(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
         """`drift`: whether other programs made the differences between the entries."""
         mended: Counter[str] = Counter()
         if not holds(self.path, self.fd):
@@ -191,7 +191,7 @@ class OverlayNetwork(LinkNamespace):
             mended["namespace"] += 1
         for path, value in _wrong_settings(spec):
             mended["setting"] += _write(path, value)
-        found, devices, done, touched = self._mend_devices(spec)
+        found, devices, done, touched = self._repair_devices(spec)
         steps = self._entry_steps(found, devices, Synced(spec, desired), touched, drift=drift)
         self._do([step.change for step in steps])
         done += steps
@@ -201,7 +201,7 @@ class OverlayNetwork(LinkNamespace):
             return Repairs(changed=len(done) + mended["setting"], lost=lost)
         return Repairs(sum(not step.drift for step in done), dict(mended), lost)
 
-    def _mend_devices(
+    def _repair_devices(
         self, spec: OverlaySpec
     ) -> tuple[dict[str, Link], compare.Devices, list[Step], set[str]]:
         """The resulting links, the intended ones, what was done, and which links are new."""

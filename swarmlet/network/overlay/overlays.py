@@ -111,13 +111,13 @@ class Overlays:
                 with _collecting(failures):
                     network = await self._network(host, spec)
                     network.spec = spec
-                    if verify or not network.stands_at(spec):
+                    if verify or not network.is_synced_to(spec):
                         async with network.lock:
                             repairs += await network.run(partial(network.sync, spec, verify=verify))
             if repairs.drift:
                 log.warning("repaired overlays that another program had changed", **repairs.drift)
             if failures:
-                raise _summed_up(failures)
+                raise _combined_error(failures)
             return repairs
 
     async def attach(self, network_id: str, mac: str) -> str:
@@ -284,7 +284,7 @@ class Overlays:
             elif network.vxlan != vxlan:
                 with _collecting(failures):
                     async with network.lock:
-                        await network.run(network.dismantle)
+                        await network.run(network.teardown)
                         del self._networks[network_id]
                         await asyncio.to_thread(network.close)
                     gone += 1
@@ -306,7 +306,7 @@ class Overlays:
         vxlan = VxlanSettings(0, VXLAN_PORT, proxy=True)
         network = await asyncio.to_thread(OverlayNetwork, self._owner, path.name, vxlan, path, self._host)
         try:
-            await network.run(network.dismantle)
+            await network.run(network.teardown)
         finally:
             await asyncio.to_thread(network.close)
 
@@ -376,7 +376,7 @@ def _try_devices() -> None:
                 )
 
 
-def _summed_up(failures: Sequence[OverlayFailed]) -> OverlayFailed:
+def _combined_error(failures: Sequence[OverlayFailed]) -> OverlayFailed:
     first = failures[0]
     if len(failures) == 1:
         return first

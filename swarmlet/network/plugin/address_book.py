@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
 from swarmlet.util.files import replace_file
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 LEASE_TIMEOUT_SECONDS = 15.0
 IDLE_SECONDS = 30.0
@@ -95,7 +95,7 @@ class AddressBook:
         self._answers = {lease.id: lease for each in attachable for lease in each.leases}
         async with self._answered:
             self._answered.notify_all()
-        await self.give_back()
+        await self.release_unused()
 
     async def choose(self, network_id: str, *, ipv6: bool) -> str:
         """A free address for a new container. Raises SwarmletErrors with texts for its user."""
@@ -119,7 +119,7 @@ class AddressBook:
         offers = self._offered_until.items()
         self._offered_until = {p: t for p, t in offers if (p[0], p[1].partition("/")[0]) != (network_id, ip)}
 
-    async def give_back(self) -> None:
+    async def release_unused(self) -> None:
         """Gives up what is unused, and was recalled or has been unused for long. Call it now and then."""
         if self._cut_off_seconds():
             # Nobody would get it, and the node could not get it again.
@@ -222,6 +222,8 @@ class AddressBook:
         async with self._writing:
             book = pb.AddressBook(networks=self._networks.values(), leases=self._leases.values())
             if book != self._saved:
-                await to_the_end(asyncio.to_thread(replace_file, self._path, [book.SerializeToString()]))
+                await run_to_completion(
+                    asyncio.to_thread(replace_file, self._path, [book.SerializeToString()])
+                )
                 self._saved = book
                 self._changed()

@@ -98,7 +98,7 @@ class DockerPlugin:
             ) from error
         await self._listen()
 
-    async def stay_reachable(self) -> None:
+    async def ensure_socket(self) -> None:
         """Makes the socket again if it was removed."""
         try:
             is_ours = self._path.stat().st_ino == self._inode

@@ -79,7 +79,7 @@ def needs_another_probe(report: pb.NetworkReport) -> bool:
     return any(not (probe.answered or probe.is_elsewhere) for probe in report.ports)
 
 
-def put_right(before: pb.NetworkReport, after: pb.NetworkReport) -> pb.NetworkReport:
+def merge_after_repair(before: pb.NetworkReport, after: pb.NetworkReport) -> pb.NetworkReport:
     """Merges two reports, from before and after the node's own rules were repaired.
 
     As long as the rules are wrong, a refusal by the rules looks like a refusal by a task.

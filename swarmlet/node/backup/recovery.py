@@ -19,7 +19,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.ca.keyring import KeyRing
-from swarmlet.control.bootstrap import alone_transaction
+from swarmlet.control.bootstrap import single_manager_transaction
 from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.interface import CallOptions
 from swarmlet.control.recovery_plan import recovery_transaction
@@ -62,7 +62,7 @@ def make_group_of_one(
                 "this manager has not received the swarm's state yet, so no cluster can be made from it; "
                 "use another manager, or restore a backup"
             )
-        transaction = alone_transaction(
+        transaction = single_manager_transaction(
             store.view, node_id=node_id, address=address, hostname=hostname, now=now, rng=rng
         )
         reset_members(
@@ -118,7 +118,9 @@ def found_from_backup(
     if request.HasField("recovery"):
         apply(recovery_transaction(store.view, request, now=now(), rng=rng))
     apply(
-        alone_transaction(store.view, node_id=node_id, address=address, hostname=hostname, now=now(), rng=rng)
+        single_manager_transaction(
+            store.view, node_id=node_id, address=address, hostname=hostname, now=now(), rng=rng
+        )
     )
     found_group(
         directory,
@@ -150,7 +152,7 @@ async def backup(
     warnings = []
     control = control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS, author=author))
     try:
-        await control.be_current()
+        await control.read_barrier()
     except SwarmletError as error:
         log.warning("no leader confirmed the state to back up; using this manager's own", error=str(error))
         warnings.append(

@@ -73,7 +73,7 @@ def reset(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
     return f"This manager's log is empty now. Start the daemon: it gets the state from the leader.{kept}"
 
 
-def continue_alone(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
+def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
     """Makes this the only manager, with what is readable of its files. Returns the report for the user.
 
     Raises SwarmletError or OSError; the files are then unchanged.

@@ -290,7 +290,7 @@ class Samples:
 
     values: dict[Metric, dict[tuple[str, ...], float | Histogram]] = field(default_factory=dict)
 
-    def tell(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
+    def add(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
         """Adds a value. `labels` are the labels' values, in the metric's order."""
         assert len(labels) == len(metric.labels), metric.name
         self.values.setdefault(metric, {})[labels] = value

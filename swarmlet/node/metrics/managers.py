@@ -11,7 +11,7 @@ from swarmlet.api.backups.jobs import backup_jobs
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_desired, is_desired_up
 from swarmlet.ca.certificate_state import state_of
-from swarmlet.control.base import in_turns
+from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.services import service_status
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.reconcile import ReconcileLoop
@@ -42,45 +42,45 @@ async def collect_manager(samples: Samples, manager: Manager) -> None:
 
 
 def collect_consensus(samples: Samples, raft: RaftNode) -> None:
-    samples.tell(c.RAFT_TERM, raft.term)
-    samples.tell(c.RAFT_LEADS, raft.is_leader)
-    samples.tell(c.RAFT_KNOWS_LEADER, raft.leader is not None)
-    samples.tell(c.RAFT_MEMBERS, len(raft.members))
-    samples.tell(c.RAFT_APPLIED, raft.core.applied_index)
-    samples.tell(c.RAFT_LOG_ENTRIES, raft.log_entries)
-    samples.tell(c.RAFT_LOG_BYTES, raft.log_bytes)
-    samples.tell(c.RAFT_COMMIT, raft.commit_seconds)
-    samples.tell(c.RAFT_SYNC, raft.sync_seconds)
+    samples.add(c.RAFT_TERM, raft.term)
+    samples.add(c.RAFT_LEADS, raft.is_leader)
+    samples.add(c.RAFT_KNOWS_LEADER, raft.leader is not None)
+    samples.add(c.RAFT_MEMBERS, len(raft.members))
+    samples.add(c.RAFT_APPLIED, raft.core.applied_index)
+    samples.add(c.RAFT_LOG_ENTRIES, raft.log_entries)
+    samples.add(c.RAFT_LOG_BYTES, raft.log_bytes)
+    samples.add(c.RAFT_COMMIT, raft.commit_seconds)
+    samples.add(c.RAFT_SYNC, raft.sync_seconds)
 
 
 def collect_store(samples: Samples, store: Store) -> None:
     for table in store.view.all_tables():
-        samples.tell(c.STORE_OBJECTS, len(table), table.kind)
-    samples.tell(c.STORE_TRANSACTIONS, store.transactions)
-    samples.tell(c.STORE_CONFLICTS, store.conflicts)
+        samples.add(c.STORE_OBJECTS, len(table), table.kind)
+    samples.add(c.STORE_TRANSACTIONS, store.transactions)
+    samples.add(c.STORE_CONFLICTS, store.conflicts)
 
 
 def collect_controller(samples: Samples, loop: ReconcileLoop) -> None:
-    samples.tell(c.CONTROLLER_QUEUE, loop.waiting, loop.name)
-    samples.tell(c.CONTROLLER_PLAN, loop.plan_seconds, loop.name)
-    samples.tell(c.CONTROLLER_REQUEUES, loop.requeues, loop.name)
+    samples.add(c.CONTROLLER_QUEUE, loop.waiting, loop.name)
+    samples.add(c.CONTROLLER_PLAN, loop.plan_seconds, loop.name)
+    samples.add(c.CONTROLLER_REQUEUES, loop.requeues, loop.name)
 
 
 def collect_dispatcher(samples: Samples, dispatcher: Dispatcher) -> None:
-    samples.tell(c.SESSIONS, len(dispatcher.sessions))
-    samples.tell(c.SLOW_NODES, len(dispatcher.draining.slow_nodes))
-    samples.tell(c.HEARTBEAT_DELAY, dispatcher.heartbeat_delay_seconds)
-    samples.tell(c.STATUS_BATCH, dispatcher.statuses.batch_sizes)
-    samples.tell(c.SCHEDULER_LATENCY, dispatcher.tasks.placing_seconds)
-    samples.tell(c.TASK_START, dispatcher.tasks.starting_seconds)
+    samples.add(c.SESSIONS, len(dispatcher.sessions))
+    samples.add(c.SLOW_NODES, len(dispatcher.draining.slow_nodes))
+    samples.add(c.HEARTBEAT_DELAY, dispatcher.heartbeat_delay_seconds)
+    samples.add(c.STATUS_BATCH, dispatcher.statuses.batch_sizes)
+    samples.add(c.SCHEDULER_LATENCY, dispatcher.tasks.placing_seconds)
+    samples.add(c.TASK_START, dispatcher.tasks.starting_seconds)
 
 
 async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher) -> None:
     for number, state in TASK_STATES.items():
-        samples.tell(c.TASKS, view.tasks.count("state", number), state)
+        samples.add(c.TASKS, view.tasks.count("state", number), state)
     for node in view.nodes:
         is_up = node.status.state == pb.NODE_STATE_READY
-        samples.tell(c.NODE_UP, is_up, node.id, node.description.hostname)
+        samples.add(c.NODE_UP, is_up, node.id, node.description.hostname)
     _collect_pending(samples, view)
     await _collect_certificates(samples, view)
     await _collect_backups(samples, view)
@@ -91,11 +91,11 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
         if service.HasField("job_status"):
             # A job that has completed, or is not due yet, lacks no tasks.
             desired = sum(map(is_desired, view.tasks.find("service", service.id)))
-        samples.tell(c.SERVICE_RUNNING, status.running_tasks, name)
-        samples.tell(c.SERVICE_DESIRED, desired, name)
-        samples.tell(c.SERVICE_FAILURES, dispatcher.tasks.failures[service.id], name)
+        samples.add(c.SERVICE_RUNNING, status.running_tasks, name)
+        samples.add(c.SERVICE_DESIRED, desired, name)
+        samples.add(c.SERVICE_FAILURES, dispatcher.tasks.failures[service.id], name)
         if service.update_status.state != pb.UPDATE_STATE_NONE:
-            samples.tell(c.SERVICE_UPDATE, 1, name, word_of(pb.UpdateState, service.update_status.state))
+            samples.add(c.SERVICE_UPDATE, 1, name, word_of(pb.UpdateState, service.update_status.state))
         if time.perf_counter() > pause_at:
             await asyncio.sleep(0)
             pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
@@ -103,24 +103,24 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
 
 async def _collect_certificates(samples: Samples, view: Tables) -> None:
     now = datetime.now(UTC)
-    async for certificate in in_turns(
+    async for certificate in cooperatively(
         [each for each in view.certificates if not each.HasField("unused_since")]
     ):
         state, name = state_of(certificate, now), certificate.spec.name
-        samples.tell(c.ROUTE_CERTIFICATE_STATE, 1, name, state.word)
-        samples.tell(c.ROUTE_CERTIFICATE_FAILING, bool(state.error), name)
+        samples.add(c.ROUTE_CERTIFICATE_STATE, 1, name, state.word)
+        samples.add(c.ROUTE_CERTIFICATE_FAILING, bool(state.error), name)
         if certificate.HasField("issued"):
-            samples.tell(c.ROUTE_CERTIFICATE_EXPIRY, certificate.issued.not_after.seconds, name)
+            samples.add(c.ROUTE_CERTIFICATE_EXPIRY, certificate.issued.not_after.seconds, name)
 
 
 async def _collect_backups(samples: Samples, view: Tables) -> None:
     now = datetime.now(UTC)
-    async for job in in_turns(list(backup_jobs(view.cluster(), view.services))):
+    async for job in cooperatively(list(backup_jobs(view.cluster(), view.services))):
         labels = ("service" if job.service else job.key, job.service)
-        samples.tell(c.BACKUP_FAILING, bool(job.status.error), *labels)
-        samples.tell(c.BACKUP_OVERDUE, job.is_overdue(now), *labels)
+        samples.add(c.BACKUP_FAILING, bool(job.status.error), *labels)
+        samples.add(c.BACKUP_OVERDUE, job.is_overdue(now), *labels)
         if job.status.HasField("last_success"):
-            samples.tell(c.BACKUP_SUCCESS, job.status.last_success.seconds, *labels)
+            samples.add(c.BACKUP_SUCCESS, job.status.last_success.seconds, *labels)
 
 
 def _collect_pending(samples: Samples, view: Tables) -> None:
@@ -130,4 +130,4 @@ def _collect_pending(samples: Samples, view: Tables) -> None:
             if is_desired_up(task):
                 pending[reason_of(task)] += 1
     for reason, count in pending.items():
-        samples.tell(c.TASKS_PENDING, count, reason)
+        samples.add(c.TASKS_PENDING, count, reason)

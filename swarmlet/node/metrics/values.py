@@ -60,11 +60,11 @@ log = structlog.get_logger(__name__)
 async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
     """All present values of the daemon's metrics."""
     samples = Samples()
-    samples.tell(c.BUILD_INFO, 1, __version__)
+    samples.add(c.BUILD_INFO, 1, __version__)
     await asyncio.to_thread(collect_disk, samples, state_dir)
     if swarm is not None:
         collect_node(samples, swarm)
-        await tell_engine_disk(samples, swarm)
+        await collect_engine_disk(samples, swarm)
         await collect_traffic(samples, swarm.network)
         collect_routes(samples, await swarm.agent.route_traffic())
         await collect_tasks(samples, swarm.task_usages)
@@ -77,9 +77,9 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
 
 def collect_node(samples: Samples, swarm: SwarmNode) -> None:
     identity = swarm.identity
-    samples.tell(c.CONNECTED, swarm.is_connected)
-    samples.tell(c.CERTIFICATE_EXPIRY, identity.not_after.timestamp())
-    samples.tell(c.CERTIFICATE_LIFETIME, (identity.not_after - identity.not_before).total_seconds())
+    samples.add(c.CONNECTED, swarm.is_connected)
+    samples.add(c.CERTIFICATE_EXPIRY, identity.not_after.timestamp())
+    samples.add(c.CERTIFICATE_LIFETIME, (identity.not_after - identity.not_before).total_seconds())
     collect_network(samples, swarm.network)
 
 
@@ -97,20 +97,20 @@ async def collect_tasks(
         return
     for task, usage in found:
         labels = (task.service_name, name_of(task), task.id)
-        samples.tell(c.TASK_CPU, usage.cpu_seconds, *labels)
-        samples.tell(c.TASK_MEMORY, usage.memory_bytes, *labels)
-        samples.tell(c.TASK_MEMORY_LIMIT, usage.memory_limit_bytes, *labels)
-        samples.tell(c.TASK_RECEIVED, usage.received_bytes, *labels)
-        samples.tell(c.TASK_SENT, usage.sent_bytes, *labels)
+        samples.add(c.TASK_CPU, usage.cpu_seconds, *labels)
+        samples.add(c.TASK_MEMORY, usage.memory_bytes, *labels)
+        samples.add(c.TASK_MEMORY_LIMIT, usage.memory_limit_bytes, *labels)
+        samples.add(c.TASK_RECEIVED, usage.received_bytes, *labels)
+        samples.add(c.TASK_SENT, usage.sent_bytes, *labels)
 
 
 def collect_network(samples: Samples, network: NodeNetwork) -> None:
     for kind, count in (dict.fromkeys(REPAIR_KINDS, 0) | dict(network.repairs())).items():
-        samples.tell(c.NETWORK_REPAIRS, count, kind)
+        samples.add(c.NETWORK_REPAIRS, count, kind)
     queries, sync_seconds = network.metrics()
-    samples.tell(c.NETWORK_SYNC, sync_seconds)
+    samples.add(c.NETWORK_SYNC, sync_seconds)
     for outcome, count in asdict(queries).items():
-        samples.tell(c.DNS_QUERIES, count, outcome)
+        samples.add(c.DNS_QUERIES, count, outcome)
 
 
 async def collect_traffic(samples: Samples, network: NodeNetwork) -> None:
@@ -122,29 +122,29 @@ async def collect_traffic(samples: Samples, network: NodeNetwork) -> None:
     for labels, traffic in found.items():
         metrics = c.AT_ADDRESS if isinstance(labels, AtAddress) else c.AT_PORT
         for metric, value in zip(metrics, traffic, strict=True):
-            samples.tell(metric, value, *labels)
+            samples.add(metric, value, *labels)
 
 
 def collect_routes(samples: Samples, routes: Mapping[RouteKey, RouteTraffic]) -> None:
     for (_, service, route), traffic in routes.items():
         for code, count in traffic.requests.items():
-            samples.tell(c.ROUTE_REQUESTS, count, service, route, str(code))
-        samples.tell(c.ROUTE_ERRORS, traffic.errors, service, route)
-        samples.tell(c.ROUTE_RESPONSE, traffic.response_seconds, service, route)
+            samples.add(c.ROUTE_REQUESTS, count, service, route, str(code))
+        samples.add(c.ROUTE_ERRORS, traffic.errors, service, route)
+        samples.add(c.ROUTE_RESPONSE, traffic.response_seconds, service, route)
 
 
 def collect_disk(samples: Samples, state_dir: Path) -> None:
     """Blocks for as long as the file system does."""
     disk = os.statvfs(state_dir)
-    samples.tell(c.DISK_FREE, disk.f_bavail * disk.f_frsize)
-    samples.tell(c.DISK_SIZE, disk.f_blocks * disk.f_frsize)
+    samples.add(c.DISK_FREE, disk.f_bavail * disk.f_frsize)
+    samples.add(c.DISK_SIZE, disk.f_blocks * disk.f_frsize)
 
 
-async def tell_engine_disk(samples: Samples, swarm: SwarmNode) -> None:
+async def collect_engine_disk(samples: Samples, swarm: SwarmNode) -> None:
     if swarm.image_cleanup is None:
         return
-    samples.tell(c.IMAGES_REMOVED, swarm.image_cleanup.removed_images)
+    samples.add(c.IMAGES_REMOVED, swarm.image_cleanup.removed_images)
     with suppress(SwarmletError, TimeoutError):
         if disk := await asyncio.wait_for(swarm.disk_space(), DISK_TIMEOUT_SECONDS):
-            samples.tell(c.ENGINE_DISK_FREE, disk.free_bytes)
-            samples.tell(c.ENGINE_DISK_SIZE, disk.size_bytes)
+            samples.add(c.ENGINE_DISK_FREE, disk.free_bytes)
+            samples.add(c.ENGINE_DISK_SIZE, disk.size_bytes)

@@ -1,4 +1,4 @@
-"""Follows the swarm's autolock settings on a manager; `keystore` has the keys."""
+"""Follows the swarm's autolock settings on a manager; the `KeyStore` has the keys."""
 
 from __future__ import annotations
 

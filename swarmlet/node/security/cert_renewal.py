@@ -1,7 +1,7 @@
 """Renews this node's certificate before it expires, and when the cluster's root CA changes.
 
-`SwarmNode` makes one keeper, runs it, and passes on what the leader says at the start of a session
-and whenever it changes. Code that needs the identity asks the keeper for the present one; open
+`SwarmNode` makes one renewer, runs it, and passes on what the leader says at the start of a session
+and whenever it changes. Code that needs the identity asks the renewer for the present one; open
 connections keep the one that they were made with.
 """
 
@@ -22,7 +22,7 @@ from swarmlet.api.errors import InvalidArgument, SwarmletError, Unavailable, fro
 from swarmlet.api.v1 import ca_pb2_grpc
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, split_certificates
-from swarmlet.node.connection_warnings import way_back
+from swarmlet.node.connection_warnings import certificate_remedy
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.grpc_credentials import channel
 
@@ -77,7 +77,7 @@ class CertificateRenewer:
             return
         self._desired_roots = info.trusted_roots_pem
         self._desired_issuer = info.issuer_public_key
-        if self._trusts_others() or self._is_by_another():
+        if self._trusts_others() or self._has_other_issuer():
             self._reported.set()
 
     async def run(self) -> None:
@@ -105,7 +105,7 @@ class CertificateRenewer:
                 if self.is_expired and self._retry_seconds(failures) == RETRY_SECONDS_MAX:
                     log.error(
                         "the managers refuse this node's expired certificate",
-                        what_to_do=way_back(self.identity, self.now()),
+                        remedy=certificate_remedy(self.identity, self.now()),
                     )
 
     async def renew(self) -> None:
@@ -134,11 +134,11 @@ class CertificateRenewer:
         except TimeoutError:
             return
         self._reported.clear()
-        if self._is_by_another():
+        if self._has_other_issuer():
             await asyncio.sleep(self.rng.uniform(0, SPREAD_SECONDS))
 
     def _needs_another(self) -> bool:
-        return self._is_due() or self._is_by_another()
+        return self._is_due() or self._has_other_issuer()
 
     def _is_due(self) -> bool:
         now = self.now()
@@ -154,7 +154,7 @@ class CertificateRenewer:
     def _trusts_others(self) -> bool:
         return self.identity.root_pem != join_certificates(split_certificates(self._desired_roots))
 
-    def _is_by_another(self) -> bool:
+    def _has_other_issuer(self) -> bool:
         return bool(self._desired_issuer) and self.identity.issuer_public_key != self._desired_issuer
 
     async def _trust(self) -> None:

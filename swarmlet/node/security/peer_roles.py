@@ -55,13 +55,13 @@ class PeerGuard:
     _callers: dict[str, Peer] = field(init=False, default_factory=dict)
     _unheard: set[str] = field(init=False, default_factory=set)
 
-    def let_in(self, caller: Peer) -> None:
+    def register_caller(self, caller: Peer) -> None:
         """Call it before passing on any message from the caller."""
         self._callers[caller.node_id] = caller
         self._unheard.discard(caller.node_id)
 
     def is_removed(self, node_id: str) -> bool:
-        """For a caller that `let_in` has seen."""
+        """For a caller that `register_caller` has seen."""
         return self.standing.is_removed(self._callers[node_id])
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:

@@ -30,7 +30,7 @@ _CHECK_SECONDS = 1.0
 _NO_DAEMON = "the swarmlet daemon is not running"
 
 
-def start_keeper(path: Path, local: Path, listeners: Sequence[socket.socket]) -> None:
+def start_holder(path: Path, local: Path, listeners: Sequence[socket.socket]) -> None:
     """Starts a socket holder that daemons reach at `path`. `local` is the daemon's own socket. Raises
     OSError.
     """

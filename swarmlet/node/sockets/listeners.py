@@ -34,10 +34,10 @@ class Listeners:
         self._path = path
         self._docker_socket = docker_socket
         self._group = group
-        self._keeper_path = task_socket_beside(path).with_name("keeper")
+        self._holder_path = task_socket_beside(path).with_name("keeper")
         self._restarting = Path(f"{path}{RESTARTING_SUFFIX}")
         self._own: list[Path] = []
-        self._keeper: socket.socket | None = None
+        self._holder: socket.socket | None = None
         # Copies, since servers close what they are given.
         self.unused = [each.socket.dup() for each in passed if each.name != DOCKER_NAME or self._is_off]
         """Passed by systemd for paths that the flags no longer name."""
@@ -54,13 +54,13 @@ class Listeners:
         if self._is_off:
             return
         try:
-            _make_private(self._keeper_path.parent)
+            _make_private(self._holder_path.parent)
         except OSError as error:
             self.warnings.append(f"tasks do not get the swarm's socket: {error}")
             self._open([docker_socket_of(self._path, self._docker_socket)], [])
             return
         paths = [docker_socket_of(self._path, self._docker_socket), task_socket_beside(self._path)]
-        with holder.connect(self._keeper_path) or contextlib.nullcontext() as earlier:
+        with holder.connect(self._holder_path) or contextlib.nullcontext() as earlier:
             kept = holder.receive(earlier) if earlier else []
             keep = keep or bool(kept)
             try:
@@ -70,7 +70,7 @@ class Listeners:
                     each.close()
             if own and keep:
                 try:
-                    holder.start_keeper(self._keeper_path, self._path, own)
+                    holder.start_holder(self._holder_path, self._path, own)
                 except OSError as error:
                     self.warnings.append(f"the sockets will not outlive the daemon: {error}")
                 else:
@@ -81,12 +81,12 @@ class Listeners:
         `close`.
         """
         if self.docker and not self._own:
-            self._keeper = holder.connect(self._keeper_path)
+            self._holder = holder.connect(self._holder_path)
         self.announce_restart()
 
     def announce_restart(self) -> None:
         """Makes commands wait for the daemon's own socket, as Docker's clients do for theirs."""
-        if self._keeper is not None:
+        if self._holder is not None:
             with contextlib.suppress(OSError):
                 self._restarting.touch()
 
@@ -94,13 +94,13 @@ class Listeners:
         self._restarting.unlink(missing_ok=True)
 
     def close(self) -> None:
-        for each in (*self.docker, *self.unused, self.local, self._keeper):
+        for each in (*self.docker, *self.unused, self.local, self._holder):
             if each is not None:
                 each.close()
         for path in self._own:
             path.unlink(missing_ok=True)
         with contextlib.suppress(OSError):
-            self._keeper_path.parent.rmdir()
+            self._holder_path.parent.rmdir()
 
     @property
     def _is_off(self) -> bool:

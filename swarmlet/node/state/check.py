@@ -25,7 +25,7 @@ from swarmlet.raft.recovery import Replayed, replay
 from swarmlet.raft.snapshot import Snapshot, SnapshotFile, SnapshotReader
 from swarmlet.raft.wal import Journal
 from swarmlet.store.store import Store
-from swarmlet.store.verify import loose_ends, violations
+from swarmlet.store.verify import dangling_references, violations
 
 Level = Literal["ok", "note", "error"]
 
@@ -208,7 +208,7 @@ def _check_state(
     yield from broken or [
         Finding("ok", "state: indexes, names, references, addresses and slots are consistent")
     ]
-    for text in loose_ends(store.view):
+    for text in dangling_references(store.view):
         yield Finding("note", f"state: {text}")
 
 

@@ -29,7 +29,7 @@ from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_ID_LABEL, TASK_I
 from swarmlet.runtime.docker.disk import EngineDisk
 from swarmlet.runtime.docker.image_records import ImageRecords
 from swarmlet.util.files import replace_file
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 CHECK_SECONDS = 10.0
 _FORGET_SECONDS = 3600.0
@@ -221,7 +221,7 @@ class ImageCleanup:
             if self._path is None or content == self._saved:
                 return
             try:
-                await to_the_end(asyncio.to_thread(replace_file, self._path, [content]))
+                await run_to_completion(asyncio.to_thread(replace_file, self._path, [content]))
                 self._saved = content
             except OSError as error:
                 _log.warning("cannot save which images were pulled", path=str(self._path), error=str(error))

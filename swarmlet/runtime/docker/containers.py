@@ -63,7 +63,7 @@ class Container(ContainerState):
     def is_running(self) -> bool:
         return not self.ended.is_set() and bool(self.inspected.get("State", {}).get("Running"))
 
-    def saw(self, inspected: Mapping[str, Any] | None) -> None:
+    def update_from(self, inspected: Mapping[str, Any] | None) -> None:
         """Updates the state from the engine's description; None: the container no longer exists."""
         if inspected is None:
             self.vanished()
@@ -151,7 +151,7 @@ class Containers:
     def keep(self, task_id: str, container_id: str) -> Container:
         return self._containers.setdefault(task_id, Container(container_id))
 
-    def unsure(self, task_id: str) -> None:
+    def mark_uncertain(self, task_id: str) -> None:
         """Records that the engine may or may not have created the task's container."""
         self._unsure[task_id] = False
         if len(self._unsure) > _UNSURE_MAX:
@@ -160,7 +160,7 @@ class Containers:
     async def remove(self, task_id: str) -> None:
         """Kills and removes the container, with its files, and its unnamed volumes unless they hold data."""
         if task_id in self._unsure:
-            await self._find_unsure()
+            await self._resolve_uncertain()
             if task_id in self._unsure:
                 self._unsure[task_id] = True
         container = self._containers.get(task_id)
@@ -176,14 +176,14 @@ class Containers:
         if container.inspected.get("Mounts"):
             self._background.begin(self.unnamed_volumes.report_data(task, container.inspected))
 
-    async def end_for_good(self, container: Container) -> None:
+    async def force_stop(self, container: Container) -> None:
         """Kills the container if it runs, and bars later starts. Raises EngineUnavailable, EngineRefused."""
         container.may_run = False
         if not container.gone.is_set():
             # Without a grace period: the container was only just restarted, and the task's replacement waits.
             await self.engine.call_unless_done(APIClient.stop, container.id, timeout=0)
 
-    async def _find_unsure(self) -> None:
+    async def _resolve_uncertain(self) -> None:
         """Adds containers that were created although the engine's answer was lost."""
         if self._unsure:
             for entry in await self.engine.containers():
@@ -234,12 +234,12 @@ class Containers:
         _log.warning(
             "stopping a container that was started by hand though its task must not run", id=container.id
         )
-        self._background.begin(self._stop_at_last(container))
+        self._background.begin(self._force_stop_with_retries(container))
 
-    async def _stop_at_last(self, container: Container) -> None:
+    async def _force_stop_with_retries(self, container: Container) -> None:
         while True:
             try:
-                await self.end_for_good(container)
+                await self.force_stop(container)
                 return
             except SwarmletError as error:
                 _log.warning("cannot stop a container that must not run, trying again", error=str(error))
@@ -258,30 +258,30 @@ class Containers:
     async def _refresh(self) -> None:
         """Inspects the containers that run, and stops those that should not: events may have been missed."""
         living = [container for container in self._containers.values() if not container.ended.is_set()]
-        unseen = await self._look_at(living)
+        unseen = await self._refresh_states(living)
         try:
             for entry in await self.engine.containers():
                 known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
                 if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
                     self._started(known)
-            await self._find_unsure()
+            await self._resolve_uncertain()
         except SwarmletError as error:
             _log.warning("cannot list containers after reconnecting to the engine", error=str(error))
         while unseen:
             await asyncio.sleep(_RETRY_SECONDS)
-            unseen = await self._look_at(unseen)
+            unseen = await self._refresh_states(unseen)
 
-    async def _look_at(self, containers: Sequence[Container]) -> list[Container]:
+    async def _refresh_states(self, containers: Sequence[Container]) -> list[Container]:
         """Updates their state. Returns those that the engine cannot inspect now; that may be just one."""
 
-        async def look(container: Container) -> str:
+        async def refresh_one(container: Container) -> str:
             try:
-                container.saw(await self.engine.inspect(container.id))
+                container.update_from(await self.engine.inspect(container.id))
             except SwarmletError as error:
                 return str(error)
             return ""
 
-        errors = await asyncio.gather(*map(look, containers))
+        errors = await asyncio.gather(*map(refresh_one, containers))
         unseen = [container for container, error in zip(containers, errors, strict=True) if error]
         if unseen:
             _log.warning(

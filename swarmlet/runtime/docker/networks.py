@@ -139,12 +139,12 @@ class EngineNetworks:
         """Removes unused networks, after the task's container was removed."""
         for attachment in _attachments(task):
             if not networks.is_predefined(attachment.network):
-                await self._let_go(attachment.network.id, task.id)
+                await self._release(attachment.network.id, task.id)
 
     async def collect(self) -> None:
         """Removes unused networks that a predecessor left."""
         for network_id in await self._made():
-            await self._let_go(network_id)
+            await self._release(network_id)
 
     async def leave(self) -> None:
         """Removes all networks of the swarm. As in Docker, containers that still run are disconnected."""
@@ -197,7 +197,7 @@ class EngineNetworks:
         found = await self._labelled(NETWORK_LABEL)
         return {each["Name"]: each["Id"] for each in found if each["Labels"][NETWORK_LABEL] in self.offered}
 
-    async def _let_go(self, network_id: str, task_id: str = "") -> None:
+    async def _release(self, network_id: str, task_id: str = "") -> None:
         """Removes the network unless another task uses it, or standalone containers may."""
         async with self._locks[network_id]:
             users = self._users[network_id]
@@ -330,14 +330,14 @@ class EngineNetworks:
         except EngineRefused as error:
             if "overlaps" not in str(error):
                 raise
-            await self._make_room(network, error)
+            await self._free_subnet(network, error)
             await self._engine.call(APIClient.create_network, name, labels=labels, **config)
         _log.info("network made", network=name)
         if network.id in self.offered:
             self.offer_changed()
         return name
 
-    async def _make_room(self, network: pb.Network, refusal: EngineRefused) -> None:
+    async def _free_subnet(self, network: pb.Network, refusal: EngineRefused) -> None:
         """Removes the networks that have this one's subnet, if they are left over. Else names them."""
         desired = [
             ipaddress.ip_network(each.subnet) for each in networks.ipam_configs(network) if each.subnet

@@ -175,7 +175,7 @@ class NetworkRecovery:
             _log.warning(
                 "connected a task that had been disconnected", task=task.id, network=endpoint.network
             )
-        container.saw(await self._engine.inspect(container.id))
+        container.update_from(await self._engine.inspect(container.id))
         container.host_address = await self._networks.host_address(container.id)
 
 

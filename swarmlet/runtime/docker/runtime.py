@@ -63,7 +63,7 @@ from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.docker.transfers import Transfers
 from swarmlet.runtime.docker.unnamed_volumes import reported, with_inherited
 from swarmlet.runtime.docker.volumes import other_writer, reconcile_volumes, reject_superseded
-from swarmlet.util.task_set import first_of, to_the_end
+from swarmlet.util.task_set import first_of, run_to_completion
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
@@ -182,7 +182,7 @@ class DockerRuntime(Containers):
         await self.ready()
         container = self.container(task_id)
         if container is not None and not container.ended.is_set():
-            container.saw(await self.engine.inspect(container.id))
+            container.update_from(await self.engine.inspect(container.id))
             if container.is_running:
                 await self.engine.call_unless_done(APIClient.stop, container.id)
         await self.remove(task_id)
@@ -236,7 +236,7 @@ class DockerController(Controller):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
             if container is not None:
-                container.saw(await self._runtime.engine.inspect(container.id))
+                container.update_from(await self._runtime.engine.inspect(container.id))
                 if container.is_running or container.ended.is_set():
                     self._runtime.networks.use(self._task)
                     return
@@ -245,7 +245,7 @@ class DockerController(Controller):
             if container is None:
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
-                container.saw(await self._runtime.engine.inspect(container.id))
+                container.update_from(await self._runtime.engine.inspect(container.id))
                 await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
@@ -266,7 +266,7 @@ class DockerController(Controller):
             self._begun.set()
         with _engine_errors(TaskFailed):
             # For the pid, the address and the published ports.
-            container.saw(await self._runtime.engine.inspect(container.id))
+            container.update_from(await self._runtime.engine.inspect(container.id))
             if self._runtime.networks.is_on_overlay(self._task):
                 container.host_address = await self._runtime.networks.host_address(container.id)
         if container.health:
@@ -315,16 +315,16 @@ class DockerController(Controller):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(self._grace_ends):
                     await container.ended.wait()
-        await self._kill_for_good(container)
+        await self._kill_until_ended(container)
 
     async def terminate(self) -> None:
         container = await self._stop_requested()
         if container is not None:
-            await self._kill_for_good(container)
+            await self._kill_until_ended(container)
         elif (ended := self._runtime.container(self._task.id)) is not None:
             # The container has ended, but a user may have started it again.
             with _engine_errors(TaskFailed):
-                await self._runtime.end_for_good(ended)
+                await self._runtime.force_stop(ended)
 
     async def release(self) -> None:
         self._resources = replace(self._resources, secrets={}, configs={})
@@ -441,7 +441,7 @@ class DockerController(Controller):
         confinement = await self._runtime.confinement()
         create = self._runtime.files.create
         # Awaited even if cancelled: otherwise the thread could write files after their removal.
-        files = await to_the_end(
+        files = await run_to_completion(
             asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
         )
         config = container_config(
@@ -476,7 +476,7 @@ class DockerController(Controller):
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
         except EngineUnavailable:
-            self._runtime.unsure(self._task.id)
+            self._runtime.mark_uncertain(self._task.id)
             raise
         except EngineRefused as error:
             if error.status != 409:
@@ -506,7 +506,7 @@ class DockerController(Controller):
         try:
             return await asyncio.shield(acting)
         except asyncio.CancelledError:
-            acting.add_done_callback(_look_at)
+            acting.add_done_callback(_log_abandoned)
             raise
 
     async def _no_more_starts(self) -> None:
@@ -531,7 +531,7 @@ class DockerController(Controller):
             if container is None or container.ended.is_set():
                 return None
             # A start whose answer was lost may have worked: only the engine knows.
-            container.saw(await self._runtime.engine.inspect(container.id))
+            container.update_from(await self._runtime.engine.inspect(container.id))
         return container if container.is_running else None
 
     async def _kill(self, container: Container, signal: str) -> bool:
@@ -542,11 +542,11 @@ class DockerController(Controller):
             except EngineRefused as error:
                 if error.status not in (404, 409):
                     raise
-                container.saw(await self._runtime.engine.inspect(container.id))
+                container.update_from(await self._runtime.engine.inspect(container.id))
                 return container.is_running
         return True
 
-    async def _kill_for_good(self, container: Container) -> None:
+    async def _kill_until_ended(self, container: Container) -> None:
         while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(container.ended.wait(), _KILL_SECONDS)
@@ -566,7 +566,7 @@ def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str =
         raise TaskFailed(f"cannot write the task's files: {error}") from error
 
 
-def _look_at(task: asyncio.Task[Any]) -> None:
+def _log_abandoned(task: asyncio.Task[Any]) -> None:
     """Logs the failure of an action whose caller was cancelled."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _log.info("an abandoned operation failed", error=str(error))

@@ -25,7 +25,7 @@ from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.volume_files import MOVE_LABEL
-from swarmlet.util.task_set import to_the_end
+from swarmlet.util.task_set import run_to_completion
 
 STAGING_LABEL = "io.swarmlet.staging"
 """On a volume that an import fills; the node's id."""
@@ -64,7 +64,7 @@ class Transfers:
                     await self._remove(call.name, call.move_id)
                     yield pb.VolumeAnswer(is_done=True)
                 case "mark" | "unmark" | "install":
-                    await to_the_end(self._change_files(call))
+                    await run_to_completion(self._change_files(call))
                     yield pb.VolumeAnswer(is_done=True)
                 case _:
                     raise FailedPrecondition("the node's version of Swarmlet does not support this")
@@ -144,10 +144,10 @@ class Transfers:
                 if not call.receive.allows_outside_links:
                     await archives.check_links(directory)
                 await archives.sync(directory)
-            await to_the_end(self._publish(call, directory))
+            await run_to_completion(self._publish(call, directory))
         finally:
             self._staging.remove(name)
-            await to_the_end(self._discard(name))
+            await run_to_completion(self._discard(name))
         yield pb.VolumeAnswer(is_done=True)
 
     async def _check_is_new(self, call: pb.VolumeCall) -> bool:

@@ -165,7 +165,7 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
     for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
         labels = container.get("Labels") or {}
         is_young = options.HasField("until") and container["Created"] > options.until.seconds
-        if TASK_ID_LABEL in labels or is_young or not _is_meant(labels, options):
+        if TASK_ID_LABEL in labels or is_young or not _matches_labels(labels, options):
             continue
         try:
             await engine.call_long(APIClient.remove_container, container["Id"])
@@ -178,7 +178,7 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
             pruned.reclaimed_bytes += container.get("SizeRw", 0)
 
 
-def _is_meant(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:
+def _matches_labels(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:
     def has(condition: str) -> bool:
         key, equals, value = condition.partition("=")
         return key in labels and (not equals or labels[key] == value)
@@ -191,7 +191,7 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
-        is_meant = is_unused and _is_meant(volume.get("Labels") or {}, options)
+        is_meant = is_unused and _matches_labels(volume.get("Labels") or {}, options)
         if is_meant and not await asyncio.to_thread(is_pinned, volume):
             await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])

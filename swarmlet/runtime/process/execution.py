@@ -87,14 +87,14 @@ class _Streams:
         copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
         try:
             await ended()
-            self._wake_for_good()
+            self._mark_ended()
             # Processes that it started may hold its output open for ever: only what is there already is read.
             await asyncio.gather(*copies)
             await self._chunks.put(None)
         finally:
             await cancel(*copies)
 
-    def _wake_for_good(self) -> None:
+    def _mark_ended(self) -> None:
         self._is_over = True
         for sleeper in self._sleepers:
             sleeper.set()
@@ -157,7 +157,7 @@ class ProcessExecution(_Streams):
                 if record.session == self._process.pid:
                     procfs.send_signal(record, signal.SIGKILL)
             await asyncio.to_thread(self._process.wait)
-        self._wake_for_good()
+        self._mark_ended()
 
 
 class ProgramConnection(_Streams):
@@ -212,7 +212,7 @@ class ProgramConnection(_Streams):
         self._is_closed = True
         self._theirs.close()
         await cancel(self._life)
-        self._wake_for_good()
+        self._mark_ended()
         await super().close()
 
 

@@ -48,7 +48,7 @@ class HealthCheck:
         return HealthCheck(tuple(words), **{name: value for name, value in given.items() if value})
 
 
-async def keep_checking(
+async def monitor_health(
     check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: ContainerState
 ) -> None:
     """Returns once the task is unhealthy; it is not probed again, because it will be stopped.
@@ -59,14 +59,16 @@ async def keep_checking(
     loop = asyncio.get_running_loop()
     started = loop.time()
 
-    def is_young() -> bool:
+    def is_in_start_period() -> bool:
         return life.health == "starting" and loop.time() - started < check.start_period_seconds
 
     failing_streak = 0
     while life.health != "unhealthy":
         pause_seconds = check.interval_seconds
-        await asyncio.sleep(min(check.start_interval_seconds, pause_seconds) if is_young() else pause_seconds)
-        was_young = is_young()
+        await asyncio.sleep(
+            min(check.start_interval_seconds, pause_seconds) if is_in_start_period() else pause_seconds
+        )
+        was_young = is_in_start_period()
         if await probe(check.timeout_seconds):
             failing_streak = 0
             life.became("healthy")

@@ -59,11 +59,11 @@ class LogClock:
                 status = path.stat()
             except FileNotFoundError:
                 continue
-            self.saw(stream, status)
+            self.record_size(stream, status)
             if status.st_blocks * 512 > bytes_max:
                 _drop_older_half(path, status.st_size, bytes_max // 2)
 
-    def saw(self, stream: int, status: os.stat_result) -> None:
+    def record_size(self, stream: int, status: os.stat_result) -> None:
         """Records a file's size from its `status`."""
         with self._noting:
             notes = self._known()
@@ -129,7 +129,7 @@ class LogFile:
             return
         with file:
             status = os.fstat(file.fileno())
-            self._clock.saw(self._stream, status)
+            self._clock.record_size(self._stream, status)
             if status.st_size < self._offset:
                 self._offset, self._rest = 0, b""
             first = self._first_byte(file.fileno(), status.st_size)
@@ -200,7 +200,7 @@ async def read_logs(
         return
     while True:
         was_ended = ended.is_set()
-        updates = itertools.chain.from_iterable(_read(file, to_the_end=was_ended) for file in files)
+        updates = itertools.chain.from_iterable(_read(file, until_eof=was_ended) for file in files)
         for record in await loop.run_in_executor(executor, list, updates):
             yield record
         if was_ended:
@@ -214,15 +214,15 @@ async def read_logs(
 def _history(files: list[LogFile], options: pb.LogOptions, since: datetime | None) -> Iterator[LogRecord]:
     """Lazy: the files are read in the thread that iterates it."""
     merged: Iterable[LogRecord] = heapq.merge(
-        *(_read(file, to_the_end=not options.follow) for file in files), key=lambda record: record.timestamp
+        *(_read(file, until_eof=not options.follow) for file in files), key=lambda record: record.timestamp
     )
     desired = (record for record in merged if since is None or record.timestamp >= since)
     yield from desired if options.tail < 0 else deque(desired, maxlen=options.tail)
 
 
-def _read(file: LogFile, *, to_the_end: bool) -> Iterator[LogRecord]:
+def _read(file: LogFile, *, until_eof: bool) -> Iterator[LogRecord]:
     """Its new lines; the last one also without a newline if nothing more comes."""
-    return itertools.chain(file.lines(), file.rest() if to_the_end else ())
+    return itertools.chain(file.lines(), file.rest() if until_eof else ())
 
 
 def _drop_older_half(path: Path, size: int, keep_bytes: int) -> None:

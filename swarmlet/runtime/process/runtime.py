@@ -64,12 +64,12 @@ from swarmlet.runtime.process.config import (
     stop_signal_of,
 )
 from swarmlet.runtime.process.execution import NEWS, Attachment, ProgramConnection, execute
-from swarmlet.runtime.process.health import HealthCheck, keep_checking
+from swarmlet.runtime.process.health import HealthCheck, monitor_health
 from swarmlet.runtime.process.logs import LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
 from swarmlet.runtime.task_files import TaskFiles
-from swarmlet.util.task_set import TaskSet, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, first_of, run_to_completion
 
 T = TypeVar("T")
 
@@ -461,7 +461,7 @@ class ProcessController(Controller):
             return self._plan
         try:
             # Awaited even if cancelled: otherwise the thread could write files after their removal.
-            plan = await to_the_end(
+            plan = await run_to_completion(
                 self._runtime.in_thread(lambda: self._runtime.plan(self._task, self._resources))
             )
         except OSError as error:
@@ -504,7 +504,7 @@ class ProcessController(Controller):
         plan = await self._planned()
         probe = replace(plan, command=check.command, resource_limits={}, cgroups=())
 
-        async def answers_well(timeout_seconds: float) -> bool:
+        async def run_check(timeout_seconds: float) -> bool:
             self._check_output.clear()
             try:
                 return (
@@ -515,7 +515,7 @@ class ProcessController(Controller):
                 return False
 
         program.became("healthy" if (self._directory / "healthy").exists() else "starting")
-        checking = first_of(keep_checking(check, answers_well, program), program.ended.wait())
+        checking = first_of(monitor_health(check, run_check, program), program.ended.wait())
         self._checking = self._runtime.background.begin(checking)
 
 

@@ -225,12 +225,12 @@ class SupervisedProgram(ContainerState):
     async def _until_ended(self, table: ProcessTable) -> None:
         while not self.ended.is_set():
             try:
-                await self._see_end(table)
+                await self._wait_for_exit(table)
             except OSError:
                 # The daemon may have too many files open just now.
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _see_end(self, table: ProcessTable) -> None:
+    async def _wait_for_exit(self, table: ProcessTable) -> None:
         await procfs.has_ended(self._supervisor)
         reaped = _reap(self._supervisor.pid)
         exit_code = _read_exit_code(self._directory)

@@ -85,7 +85,7 @@ async def test_nodes_of_every_step_of_a_rotation_accept_each_other(
     before = certified(cluster, "before")
     rotation.begin(cluster, new(), pb.JoinTokens(worker="new"))
     trusting = before.with_roots(rotation.trusted_roots_pem(cluster.root_ca))
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     signed_by_new = certified(cluster, "signed")
     # One that has joined with the old token, or has missed the first step.
     trusts_old_only = certified(cluster, "joined", roots_pem=before.root_pem)
@@ -105,13 +105,13 @@ async def test_a_rotation_that_is_begun_again_leaves_no_node_alone() -> None:
     cluster = a_cluster()
     before = certified(cluster, "before")
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     by_first = certified(cluster, "first")
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
 
     assert not cluster.root_ca.rotation.signs
     reported = rotation.trusted_roots_pem(cluster.root_ca)
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     by_second = certified(cluster, "second")
 
     assert await all_can_talk(before.with_roots(reported), by_first.with_roots(reported), by_first, by_second)
@@ -121,9 +121,9 @@ async def test_a_rotation_that_is_taken_back_leaves_no_node_alone() -> None:
     cluster = a_cluster()
     before = certified(cluster, "before")
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens(worker="new"))
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     by_next = certified(cluster, "next")
-    rotation.take_back(cluster)
+    rotation.cancel_rotation(cluster)
 
     reported = rotation.trusted_roots_pem(cluster.root_ca)
     assert reported == OLD.certificate_pem
@@ -144,7 +144,7 @@ def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> 
     assert cluster.tls_info.cert_issuer_public_key == desired.cert_issuer_public_key
     assert cluster.join_tokens.worker == "old"
 
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     rotation.finish(cluster)
 
     assert not cluster.root_rotation_in_progress
@@ -158,7 +158,7 @@ def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> 
 def test_a_certificate_by_the_new_root_does_not_live_without_its_intermediate_under_the_old_one() -> None:
     cluster = a_cluster()
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     identity = certified(cluster, "n", roots_pem=OLD.certificate_pem)
     leaf, intermediate = split_certificates(identity.certificate_pem)
     assert intermediate.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length == 0
@@ -176,7 +176,7 @@ def test_a_certificate_by_the_new_root_does_not_live_without_its_intermediate_un
 def test_an_identity_with_an_intermediate_and_two_roots_is_kept(tmp_path: Path) -> None:
     cluster = a_cluster()
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
-    rotation.let_sign(cluster)
+    rotation.enable_signing(cluster)
     identity = certified(cluster, "n")
 
     identity.save(tmp_path)
@@ -221,7 +221,7 @@ async def test_a_machine_joins_at_every_step_with_the_token_that_is_then_shown()
         assert (await joined()).root_pem == both
         manager = manager.with_roots(both)
         assert (await joined()).root_pem == both
-        rotation.let_sign(cluster)
+        rotation.enable_signing(cluster)
         early = await joined()
         assert early.issuer_public_key != manager.issuer_public_key
         manager = certified(cluster, "m1")

@@ -46,7 +46,7 @@ class Watched:
             self.convergence.take(event)
         if not self.convergence.is_known:
             return False
-        status = self.convergence.look(self.now)
+        status = self.convergence.evaluate(self.now)
         self._drawing.draw(status)
         return status.is_over
 

@@ -206,7 +206,7 @@ async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
 
 async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names():
     desk = a_desk()
-    desk.store.pacer = TimeSlicer()
+    desk.store.time_slicer = TimeSlicer()
 
     async def write(name):
         with acting_as(controller(name)):
@@ -387,7 +387,7 @@ def test_what_is_recorded_is_denied_to_viewers():
     changes = [operation for operation in OPERATIONS if operation.is_change]
 
     assert {"prune", "remove_volume", "move_volume", "exec"} < {operation.name for operation in changes}
-    assert all(o.is_change for o in OPERATIONS if o.handling in (Handling.WRITE, Handling.CONVERSE))
+    assert all(o.is_change for o in OPERATIONS if o.handling in (Handling.WRITE, Handling.DUPLEX))
     for operation in changes:
         with pytest.raises(PermissionDenied):
             operation.of(viewer)

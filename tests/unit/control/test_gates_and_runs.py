@@ -42,7 +42,7 @@ async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_know
 
     with pytest.raises(FailedPrecondition, match="needs feature level 3"):
         await run(desk, reference="web")
-    assert "too old" in Pipeline(placed(desk, web)).obstacle(NodeInfo(old, []))
+    assert "too old" in Pipeline(placed(desk, web)).rejection_reason(NodeInfo(old, []))
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.v1 import control_pb2, control_pb2_grpc
-from swarmlet.control.grpc import INTERNAL_ERROR, ConnectionLost, call, converse, stream
+from swarmlet.control.grpc import INTERNAL_ERROR, ConnectionLost, call, duplex, stream
 from swarmlet.control.interface import OPERATIONS, A, ControlInterface, Handling, Operation, Q
 from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
 from tests.builders import a_node, a_service, a_task
@@ -60,7 +60,7 @@ def test_the_operations_are_the_rpcs_of_the_service() -> None:
         operation.rpc: (
             operation.request.DESCRIPTOR,
             operation.response.DESCRIPTOR,
-            operation.handling is Handling.CONVERSE,
+            operation.handling is Handling.DUPLEX,
             operation.is_stream,
         )
         for operation in OPERATIONS
@@ -175,7 +175,7 @@ async def test_an_error_arrives_although_more_was_about_to_be_sent() -> None:
         method: Any = stub.Exec
         for _ in range(20):
             with pytest.raises(NotFound, match="web"):
-                await anext(converse(method, requests()))
+                await anext(duplex(method, requests()))
 
 
 @pytest.mark.parametrize("address", ["two:2377", ""])

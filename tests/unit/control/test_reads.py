@@ -276,7 +276,7 @@ async def test_a_majority_long_gone_is_said_at_once_with_who_and_since_when_and_
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
 async def test_every_method_says_that_a_majority_is_gone(operation: Operation[Any, Any]) -> None:
-    request = one_request() if operation.handling is Handling.CONVERSE else operation.request()
+    request = one_request() if operation.handling is Handling.DUPLEX else operation.request()
     response = operation.of(without_majority(35).door)(request)
 
     with pytest.raises(QuorumLost) as caught:

@@ -157,6 +157,6 @@ async def test_what_is_done_is_written_down_with_who_did_it_and_without_values()
             await pages.act("service update", id="web", set={"PASSWORD": "hunter2"}, who="bob")
 
     (line,) = [line for line in logged if line["event"] == "the dashboard was used"]
-    assert (line["who"], line["do"], line["peer"]) == ("ann", "service update", "127.0.0.1")
-    assert line["asked"] == '{"id": "web", "set": "…", "who": "bob"}'
+    assert (line["user"], line["action"], line["peer"]) == ("ann", "service update", "127.0.0.1")
+    assert line["request"] == '{"id": "web", "set": "…", "who": "bob"}'
     assert "hunter2" not in str(logged)

@@ -183,7 +183,7 @@ async def test_a_token_works_until_it_is_removed_or_expires() -> None:
         assert (await pages.post("/api/login", {"secret": secret}))[0] == 200
         assert (await pages.get("/api/who"))[1]["name"] == "ann"
         # Another manager knows the same cookie, so that a page can go on there.
-        elsewhere = await Authenticator(pages.node).who(secret)
+        elsewhere = await Authenticator(pages.node).authenticate(secret)
         assert elsewhere is not None and elsewhere.name == "ann"
 
         await control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))

@@ -20,33 +20,33 @@ KEY = b"a key of all managers"
 VIEWER = pb.AccessToken(name="joe")
 
 
-def doorkeepers(desk: Desk) -> tuple[Authenticator, Authenticator]:
+def authenticators(desk: Desk) -> tuple[Authenticator, Authenticator]:
     one, two = (Authenticator(Manager(desk, name), lambda: KEY) for name in ("one", "two"))
     return one, two
 
 
 async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_than_it_would_have() -> None:
-    one, two = doorkeepers(make_desk(a_cluster()))
+    one, two = authenticators(make_desk(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
 
     there = await two.enter(await one.pass_on(cookie))
 
-    assert await two.who(there) == VIEWER
+    assert await two.authenticate(there) == VIEWER
     found = handoff_tokens.read(await two.pass_on(there), KEY)
     assert found is not None
     assert found.session_ends == pytest.approx(time.time() + SESSION_SECONDS, abs=5)
 
 
 async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> None:
-    one, two = doorkeepers(make_desk(a_cluster()))
+    one, two = authenticators(make_desk(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
     first, second = await one.pass_on(cookie), await one.pass_on(cookie)
     await two.enter(first)
     await one.leave(cookie)
 
-    for keeper, used in ((two, first), (one, second)):
+    for authenticator, used in ((two, first), (one, second)):
         with pytest.raises(Unauthenticated):
-            await keeper.enter(used)
+            await authenticator.enter(used)
     assert await one.pass_on(cookie) == ""
 
     monkeypatch.setattr(time, "time", lambda now=time.time: now() + handoff_tokens.PASS_SECONDS + 1)
@@ -55,7 +55,7 @@ async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> Non
 
 
 async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
-    one, two = doorkeepers(make_desk(a_cluster()))
+    one, two = authenticators(make_desk(a_cluster()))
     found = handoff_tokens.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
     assert found is not None
     operator = replace(found, role=pb.ACCESS_ROLE_OPERATOR)
@@ -78,17 +78,17 @@ async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
 
 async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> None:
     desk = make_desk(a_cluster())
-    one, two = doorkeepers(desk)
+    one, two = authenticators(desk)
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a secret").digest())
     await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
     cookie = await one.enter("a secret")
     there, later = await two.enter(await one.pass_on(cookie)), await one.pass_on(cookie)
-    known = await two.who(there)
+    known = await two.authenticate(there)
     assert known is not None and known.name == "ann"
 
     await desk.control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))
 
-    assert await two.who(there) is None
+    assert await two.authenticate(there) is None
     with pytest.raises(Unauthenticated):
         await two.enter(later)
 

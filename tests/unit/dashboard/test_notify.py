@@ -133,7 +133,7 @@ def quick(monkeypatch) -> None:
 
 @asynccontextmanager
 async def leading(desk):
-    task = asyncio.create_task(notifier.keep_notifying(desk.control, lambda: datetime.now(UTC), deque()))
+    task = asyncio.create_task(notifier.run_notifier(desk.control, lambda: datetime.now(UTC), deque()))
     try:
         async with asyncio.timeout(30):
             yield

@@ -13,7 +13,7 @@ from swarmlet.install import checks
 from swarmlet.install.host import DaemonFlags
 from swarmlet.install.services import Systemd
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.runtimes import decide, sentence
+from swarmlet.node.runtimes import decide, describe_choice
 from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.mockengine import mock_engine
 
@@ -39,7 +39,7 @@ def test_an_unsupported_engine_is_refused_by_name_unless_it_is_asked_for(engine,
     with pytest.raises(FailedPrecondition, match=f"the engine is {name}"):
         asyncio.run(decide(config))
     assert name in checks.check_engine(replace(FLAGS, runtime="docker"), engine.url).warnings[0]
-    assert name in sentence(asyncio.run(decide(replace(config, runtime="docker"))))
+    assert name in describe_choice(asyncio.run(decide(replace(config, runtime="docker"))))
 
 
 def test_podman_is_known_by_its_version_too(engine):

@@ -301,7 +301,7 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
     services = [a_service(f"s{i}") for i in range(5)]
     seen: list[int] = []
     store = make_store(*services)
-    store.pacer = TimeSlicer()
+    store.time_slicer = TimeSlicer()
 
     async with others_turns() as turns:
 
@@ -319,7 +319,7 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
 async def test_a_look_at_everything_lets_others_have_their_turn() -> None:
     seen: list[int] = []
     store = make_store()
-    store.pacer = TimeSlicer()
+    store.time_slicer = TimeSlicer()
 
     async with others_turns() as turns:
 

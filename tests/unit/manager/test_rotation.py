@@ -145,7 +145,7 @@ async def test_nothing_is_done_without_a_rotation() -> None:
     swarm = await rotating(CERTIFIED)
     stood = pb.Cluster()
     stood.CopyFrom(swarm.cluster)
-    rotation.take_back(stood)
+    rotation.cancel_rotation(stood)
     await swarm.store.update(lambda transaction: transaction.update(stood))
     before = swarm.store.applied_index
 

@@ -9,10 +9,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.volumes import VolumeKey, is_moving, reported_mark
-from swarmlet.control.bootstrap import alone_transaction
+from swarmlet.control.bootstrap import single_manager_transaction
 from swarmlet.control.resources.volume_moves import begin_replacement
 from swarmlet.manager.volume_marks import reconcile_marks
-from swarmlet.manager.volume_mover import keep_moving
+from swarmlet.manager.volume_mover import run_moves
 from tests.builders import NOW, a_cluster
 from tests.unit.control.fakes import make_desk
 from tests.unit.control.volumes import a_host
@@ -83,7 +83,7 @@ class Swarm:
 async def swarm():
     swarm = Swarm()
     await swarm.claim_for("a")
-    jobs = asyncio.gather(reconcile_marks(swarm.store, swarm), keep_moving(swarm.store, swarm, lambda: NOW))
+    jobs = asyncio.gather(reconcile_marks(swarm.store, swarm), run_moves(swarm.store, swarm, lambda: NOW))
     yield swarm
     jobs.cancel()
     await asyncio.gather(jobs, return_exceptions=True)
@@ -156,7 +156,7 @@ async def test_move_in_a_recovered_state_is_not_repeated():
     swarm = Swarm()
     await swarm.replace_on("b")
 
-    recovery = alone_transaction(
+    recovery = single_manager_transaction(
         swarm.view, node_id="a", address="a:1", hostname="a", now=NOW, rng=random.Random(1)
     )
 

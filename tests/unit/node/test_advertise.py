@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.node.advertise import advertise_address, at_its_address, check_data_path, with_data_path
+from swarmlet.node.advertise import advertise_address, check_data_path, with_current_address, with_data_path
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
 
@@ -45,18 +45,18 @@ def test_what_nobody_could_call_is_refused(requested: str) -> None:
     "flags", [config(advertise="10.0.0.7"), config(listen="10.0.0.7:2377"), config(advertise="10.0.0.7:2377")]
 )
 def test_a_daemon_started_with_another_address_is_there_from_then_on(flags: DaemonConfig) -> None:
-    found = at_its_address(BEFORE, flags)
+    found = with_current_address(BEFORE, flags)
 
     assert found.advertise_addr == "10.0.0.7:2377"
     assert found.managers == ("10.0.0.7:2377", "10.0.0.2:2377")
-    assert at_its_address(found, flags) == found
+    assert with_current_address(found, flags) == found
 
 
 def test_an_address_that_a_command_chose_stays_until_the_daemon_gets_another() -> None:
     chosen = replace(BEFORE, advertise_addr="192.0.2.1:2377", chosen_beside="10.0.0.7")
 
-    assert at_its_address(chosen, config(advertise="10.0.0.7")) == chosen
-    moved = at_its_address(chosen, config(advertise="10.0.0.8"))
+    assert with_current_address(chosen, config(advertise="10.0.0.7")) == chosen
+    moved = with_current_address(chosen, config(advertise="10.0.0.8"))
     assert (moved.advertise_addr, moved.chosen_beside) == ("10.0.0.8:2377", None)
 
 
@@ -65,9 +65,9 @@ def test_what_the_flags_leave_open_stays_as_it_was(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("swarmlet.node.advertise._ipv4_addresses", lambda: iter(addresses))
     monkeypatch.setattr("psutil.net_if_stats", lambda: {n: SimpleNamespace(isup=True) for n, _ in addresses})
 
-    assert at_its_address(BEFORE, config()) == BEFORE
+    assert with_current_address(BEFORE, config()) == BEFORE
     del addresses[1]
-    assert at_its_address(BEFORE, config()).advertise_addr == "10.0.0.3:2377"
+    assert with_current_address(BEFORE, config()).advertise_addr == "10.0.0.3:2377"
 
 
 def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest
 
 def test_a_flag_that_is_no_address_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="advertise address"):
-        at_its_address(BEFORE, config(advertise="nowhere"))
+        with_current_address(BEFORE, config(advertise="nowhere"))
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", "127.0.0.1", "fd00::1", "10.0.0.1:4789", "10.0.0.300", "a b"])
@@ -107,5 +107,5 @@ def test_a_data_path_is_kept_until_the_daemon_is_given_another(tmp_path):
     config = DaemonConfig(state_dir=tmp_path, socket=tmp_path / "s", advertise_addr="192.0.2.1")
     joined = with_data_path(Membership("node", "cluster", "192.0.2.1:2377"), "wg0", config)
 
-    assert at_its_address(joined, config).data_path_addr == "wg0"
-    assert at_its_address(joined, replace(config, data_path_addr="eth1")).data_path_addr == ""
+    assert with_current_address(joined, config).data_path_addr == "wg0"
+    assert with_current_address(joined, replace(config, data_path_addr="eth1")).data_path_addr == ""

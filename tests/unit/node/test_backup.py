@@ -41,7 +41,7 @@ class FakeControl:
     async def record_backup(self, _request):
         self.recorded.append(self.author.name)
 
-    async def be_current(self) -> None:
+    async def read_barrier(self) -> None:
         if not self.has_leader:
             raise Unavailable("there is no leader")
 

@@ -14,7 +14,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.lab.client import NodeClient, told
+from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.node.localswarm import serve_socket
 
 _NOBODY: Any = Mock()
@@ -62,7 +62,7 @@ async def test_a_full_disk_is_named(file: str | None, told_file: str, tmp_path: 
     try:
         async with NodeClient(tmp_path / "socket") as client:
             with pytest.raises(SwarmletError) as refused:
-                await told(client.local.Init(pb.SwarmInitRequest(), timeout=10))
+                await result_or_raise(client.local.Init(pb.SwarmInitRequest(), timeout=10))
     finally:
         await server.stop()
 

@@ -24,13 +24,13 @@ async def test_a_demoted_manager_keeps_its_vote_until_the_others_are_back(tmp_pa
         await group.stop(lost)
         await eventually(lambda: lost not in leader.node.reachable())
         store = make_store(*(pb.Node(id=i, spec=pb.NodeSpec(role=role)) for i, role in roles.items()))
-        keeper = MembershipReconciler(store, leader.node)
-        keeping = asyncio.create_task(keeper.run())
+        reconciler = MembershipReconciler(store, leader.node)
+        keeping = asyncio.create_task(reconciler.run())
 
         def voters() -> set[str]:
             return {member.node_id for member in leader.node.members}
 
-        await eventually(lambda: keeper._held == {demoted})
+        await eventually(lambda: reconciler._held == {demoted})
         assert voters() == {*roles}
 
         await group.start(lost)

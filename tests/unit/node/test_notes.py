@@ -38,7 +38,7 @@ def _with_managers(count: int) -> Membership:
 
 @asynccontextmanager
 async def running(node: Node) -> AsyncIterator[asyncio.Task[None]]:
-    task = asyncio.create_task(SwarmNode._keep_saved(cast(SwarmNode, node)))
+    task = asyncio.create_task(SwarmNode._save_managers_loop(cast(SwarmNode, node)))
     try:
         yield task
     finally:

@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node import runtimes
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.runtimes import decide, recall, sentence
+from swarmlet.node.runtimes import decide, describe_choice, existing_choice
 from swarmlet.node.state.directory import RuntimeChoice, StateDir
 from swarmlet.runtime import engine_address
 from tests.mockengine import mock_engine
@@ -53,7 +53,7 @@ async def test_host_without_an_engine_runs_programs(socket: Path) -> None:
     choice = await decide(config())
 
     assert choice.runtime == "process"
-    assert sentence(choice) == (
+    assert describe_choice(choice) == (
         "Tasks on this node run as programs of the host, since this host has no Docker Engine."
     )
 
@@ -65,7 +65,7 @@ async def test_host_with_an_engine_of_today_runs_containers(socket: Path) -> Non
         choice = await decide(config())
 
     assert choice.runtime == "docker"
-    assert sentence(choice) == (
+    assert describe_choice(choice) == (
         f"Tasks on this node run as containers of its Docker Engine, since there is {socket}."
     )
 
@@ -96,7 +96,7 @@ async def test_runtime_that_is_asked_for_needs_no_signs(socket: Path) -> None:
 def test_node_with_an_engine_waits_for_it_later(socket: Path, state: StateDir) -> None:
     state.save_runtime(RuntimeChoice("docker", "there was an engine"))
 
-    assert recall(config(), state) == RuntimeChoice("docker", "there was an engine")
+    assert existing_choice(config(), state) == RuntimeChoice("docker", "there was an engine")
 
 
 def test_engine_that_is_installed_later_changes_nothing(
@@ -105,14 +105,14 @@ def test_engine_that_is_installed_later_changes_nothing(
     state.save_runtime(RuntimeChoice("process", "there was no engine"))
     install_engine(tmp_path)
 
-    assert recall(config(), state).runtime == "process"
+    assert existing_choice(config(), state).runtime == "process"
 
 
 def test_flag_changes_what_is_kept(socket: Path, state: StateDir) -> None:
     state.save_runtime(RuntimeChoice("docker", "there was an engine"))
 
-    assert recall(config("process"), state).runtime == "process"
-    assert recall(config(), state).runtime == "process"
+    assert existing_choice(config("process"), state).runtime == "process"
+    assert existing_choice(config(), state).runtime == "process"
 
 
 def test_another_swarm_is_another_choice(state: StateDir) -> None:
@@ -138,7 +138,7 @@ def test_node_of_a_version_that_kept_nothing_goes_on_as_it_ran(
         journal.put(task)
     journal.put(pb.Task(id="not begun"))
 
-    assert recall(config(), state).runtime == runtime
+    assert existing_choice(config(), state).runtime == runtime
     assert state.runtime() is not None
 
 
@@ -147,4 +147,4 @@ def test_node_of_that_version_without_tasks_goes_by_its_host(
 ) -> None:
     install_engine(tmp_path)
 
-    assert recall(config(), state).runtime == "docker"
+    assert existing_choice(config(), state).runtime == "docker"

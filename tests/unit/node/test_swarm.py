@@ -90,7 +90,7 @@ async def test_a_manager_that_leaves_does_not_join_again_while_its_tasks_end(
         manager=manager,
         membership=SimpleNamespace(managers=()),
         keystore=SimpleNamespace(end_manager=lambda *, keep_aside: None),
-        _keeper=SimpleNamespace(any_manager=None),
+        _renewer=SimpleNamespace(any_manager=None),
         _role=role,
         _tasks={asyncio.create_task(role.run(), name="role")},
     )

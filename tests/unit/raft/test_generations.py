@@ -158,9 +158,9 @@ def test_a_restarted_manager_remembers_its_generation_also_from_a_snapshot(rebor
 def test_an_old_manager_ends_when_it_is_told_of_a_newer_group_and_of_no_other(reborn: Group) -> None:
     generation = reborn.core("b").generation
 
-    reborn.core("b").hear_of_generation(generation)
+    reborn.core("b").observe_generation(generation)
     assert not reborn.core("b").was_removed
 
-    reborn.core("b").hear_of_generation(generation + 1)
+    reborn.core("b").observe_generation(generation + 1)
     assert reborn.core("b").was_removed
     assert reborn.core("b").was_superseded

@@ -45,7 +45,7 @@ def test_a_peer_that_is_back_is_reachable() -> None:
 def test_followers_may_be_silent_to_each_other_while_somebody_leads() -> None:
     contact = a_contact("b", "c")
 
-    contact.heard("b", 99.0)
+    contact.record_contact("b", 99.0)
 
     assert contact.unreachable({"b", "c"}, 100.0) == {}
 
@@ -54,7 +54,7 @@ def test_without_a_leader_who_does_not_answer_is_unreachable_however_connected()
     contact = a_contact("b", "c")
     contact.leader_is(None, 10.0)
 
-    contact.heard("c", 14.0)
+    contact.record_contact("c", 14.0)
 
     assert contact.unreachable({"b", "c"}, 11.0) == {}
     assert contact.unreachable({"b", "c"}, 15.0) == {"b": 5.0}
@@ -63,7 +63,7 @@ def test_without_a_leader_who_does_not_answer_is_unreachable_however_connected()
 def test_a_connection_that_breaks_late_does_not_make_the_silence_shorter() -> None:
     contact = a_contact("b", "c")
     contact.leader_is(None, 10.0)
-    contact.heard("c", 29.0)
+    contact.record_contact("c", 29.0)
 
     contact.disconnected("b", 23.0)
 

@@ -85,8 +85,8 @@ class FakeCore:
         if not chunk.last:
             self.ended.set()
 
-    def install(self, sender: str, snapshot: Snapshot, take_up: Callable[[], None]) -> None:
-        take_up()
+    def install(self, sender: str, snapshot: Snapshot, install_state: Callable[[], None]) -> None:
+        install_state()
         self.installed.append(snapshot)
         self.ended.set()
 

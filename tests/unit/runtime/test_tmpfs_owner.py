@@ -58,10 +58,10 @@ def test_a_daemon_that_ends_leaves_a_note_of_what_is_there_only(state: Path) -> 
     memory = secret.parent.parent.parent
     notes = {note for note in memory.glob(".swarmlet-*") if note.resolve() == secret.parent.parent}
 
-    tmpfs_owner.tidy(state)
+    tmpfs_owner.remove_dangling_links(state)
     assert [note.is_symlink() for note in notes] == [True]
     shutil.rmtree(secret.parent.parent)
-    tmpfs_owner.tidy(state)
+    tmpfs_owner.remove_dangling_links(state)
 
     assert [note.is_symlink() for note in notes] == [False]
 

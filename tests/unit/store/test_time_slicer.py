@@ -23,8 +23,8 @@ async def test_whoever_asked_first_is_first_and_others_run_in_between(
         done.append(number)
         return number
 
-    pacer = TimeSlicer()
-    requested = asyncio.gather(*(pacer.run(partial(piece, number)) for number in range(6)))
+    slicer = TimeSlicer()
+    requested = asyncio.gather(*(slicer.run(partial(piece, number)) for number in range(6)))
     done_by_turn = []
     while not requested.done():
         done_by_turn.append(len(done))
@@ -48,10 +48,10 @@ async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
 
     def ask_for_more() -> None:
         for _ in range(4):
-            pacer.soon(piece)
+            slicer.soon(piece)
 
-    pacer = TimeSlicer()
-    pacer.soon(ask_for_more)
+    slicer = TimeSlicer()
+    slicer.soon(ask_for_more)
     done_by_turn = []
     while done < 4:
         await asyncio.sleep(0)
@@ -61,31 +61,31 @@ async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
 
 
 async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
-    pacer = TimeSlicer()
+    slicer = TimeSlicer()
 
     def fail() -> int:
         raise ValueError("of this piece")
 
-    results = await asyncio.gather(pacer.run(fail), pacer.run(lambda: 2), return_exceptions=True)
+    results = await asyncio.gather(slicer.run(fail), slicer.run(lambda: 2), return_exceptions=True)
 
     assert [str(result) for result in results] == ["of this piece", "2"]
 
 
 async def test_a_piece_that_fails_holds_up_no_other() -> None:
-    pacer = TimeSlicer()
+    slicer = TimeSlicer()
 
     def fail() -> None:
         raise ValueError("a defect")
 
-    pacer.soon(fail)
+    slicer.soon(fail)
     async with asyncio.timeout(10):
-        assert await pacer.run(lambda: 2) == 2
+        assert await slicer.run(lambda: 2) == 2
 
 
 async def test_nothing_is_computed_for_who_has_gone() -> None:
-    pacer = TimeSlicer()
+    slicer = TimeSlicer()
     done: list[int] = []
-    gone, there = (asyncio.create_task(pacer.run(partial(done.append, i))) for i in range(2))
+    gone, there = (asyncio.create_task(slicer.run(partial(done.append, i))) for i in range(2))
     await asyncio.sleep(0)
     gone.cancel()
     await there

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.store.tables import Tables
-from swarmlet.store.verify import loose_ends, violations
+from swarmlet.store.verify import dangling_references, violations
 from tests.builders import a_cluster, a_global_service, a_node, a_service, a_task, make_store
 
 STOPPED = pb.TASK_STATE_SHUTDOWN
@@ -108,7 +108,7 @@ def _three_on_a_node(tables: Tables) -> None:
 
 def test_tables_that_are_right_have_no_violations(tables: Tables) -> None:
     assert list(violations(tables, 1)) == []
-    assert list(loose_ends(tables)) == []
+    assert list(dangling_references(tables)) == []
 
 
 @pytest.mark.parametrize(
@@ -168,5 +168,5 @@ def test_references_to_what_was_removed_are_loose_ends(tables: Tables) -> None:
     tables.nodes.remove(node.id)
     tables.services.remove(service.id)
 
-    assert len(list(loose_ends(tables))) == 2
+    assert len(list(dangling_references(tables))) == 2
     assert list(violations(tables, 1)) == []

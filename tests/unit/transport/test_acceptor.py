@@ -19,13 +19,13 @@ async def test_connections_are_taken_one_at_a_turn_of_the_loop(monkeypatch: pyte
     taken: Counter[int] = Counter()
     all_taken = asyncio.Event()
 
-    async def shake_hands(_: Acceptor, connection: socket.socket) -> None:
+    async def handshake(_: Acceptor, connection: socket.socket) -> None:
         connection.close()
         taken[turn] += 1
         if taken.total() == CALLERS:
             all_taken.set()
 
-    monkeypatch.setattr(Acceptor, "_shake_hands", shake_hands)
+    monkeypatch.setattr(Acceptor, "_handshake", handshake)
     acceptor = Acceptor(asyncio.Protocol, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     port = await acceptor.start("127.0.0.1", 0)
     callers = [socket.create_connection(("127.0.0.1", port)) for _ in range(CALLERS)]
@@ -60,12 +60,12 @@ async def test_calls_are_taken_on_whatever_happened_to_one(monkeypatch: pytest.M
             raise failures.pop()
         return await take(listening)
 
-    async def shake_hands(_: Acceptor, connection: socket.socket) -> None:
+    async def handshake(_: Acceptor, connection: socket.socket) -> None:
         connection.close()
         is_taken.set()
 
     monkeypatch.setattr(loop, "sock_accept", take_later)
-    monkeypatch.setattr(Acceptor, "_shake_hands", shake_hands)
+    monkeypatch.setattr(Acceptor, "_handshake", handshake)
     acceptor = Acceptor(asyncio.Protocol, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     port = await acceptor.start("127.0.0.1", 0)
     with socket.create_connection(("127.0.0.1", port)):

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from swarmlet.util.task_set import TaskSet, cancel, first_of, to_the_end
+from swarmlet.util.task_set import TaskSet, cancel, first_of, run_to_completion
 
 TIMEOUT_SECONDS = 30.0
 
@@ -20,7 +20,7 @@ async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
         go_on.wait(TIMEOUT_SECONDS)
         done.set()
 
-    working = asyncio.create_task(to_the_end(asyncio.to_thread(work)))
+    working = asyncio.create_task(run_to_completion(asyncio.to_thread(work)))
     await asyncio.to_thread(begun.wait, TIMEOUT_SECONDS)
     for _ in range(2):
         working.cancel()
@@ -37,9 +37,9 @@ async def test_the_result_and_the_error_are_those_of_the_work() -> None:
     def fails() -> None:
         raise OSError(28, "disk full")
 
-    assert await to_the_end(asyncio.to_thread(lambda: 7)) == 7
+    assert await run_to_completion(asyncio.to_thread(lambda: 7)) == 7
     with pytest.raises(OSError, match="disk full"):
-        await to_the_end(asyncio.to_thread(fails))
+        await run_to_completion(asyncio.to_thread(fails))
 
 
 async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:

@@ -60,7 +60,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     resolve_files(client, container.secrets, container.configs)
     lookup = Lookup(image, container.pull_auth)
     resolve(client, lookup, send_request=not given["no_resolve_image"])
-    lookup.found.put_into(spec.task_template)
+    lookup.found.apply_to(spec.task_template)
     response = client.create(spec)
     warn((*lookup.warnings, *response.warnings))
     click.echo(response.service_id)
@@ -129,7 +129,7 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     from swarmlet.cli.commands.service.routes import require_options_level
-    from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, removed_in_vain
+    from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, unmatched_removals
 
     check_dry_run_flags(given)
     if given["rollback"] and changed_beside_rollback(given):
@@ -144,13 +144,13 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         spec, before = found.spec, deepcopy(found.spec)
         in_vain[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
-            for flag, position in removed_in_vain(spec, given)
+            for flag, position in unmatched_removals(spec, given)
         ]
         has_ports = found.endpoint.spec == spec.endpoint_spec
         apply_update(spec, given, found.endpoint.ports if has_ports else ())
         container = spec.task_template.container_spec
         if lookup is not None:
-            lookup.found.put_into(spec.task_template)
+            lookup.found.apply_to(spec.task_template)
             container.pull_auth = lookup.login
         elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)

@@ -92,7 +92,7 @@ _TYPES: Mapping[str, Flag] = {
     "float": Flag("float", parse_ratio),
     "duration": Flag("duration", parse_duration, DURATION),
     "positive": Flag("duration", parse_positive_duration, DURATION),
-    "patience": Flag("duration", parse_wait_timeout, DURATION),
+    "wait_timeout": Flag("duration", parse_wait_timeout, DURATION),
     "command": Flag("command", parse_words),
     "port": Flag("port", _port),
     "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.update")),
@@ -266,7 +266,7 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
         "Maximum number of tasks updated simultaneously (0 to update all at once) (default 1)",
     ),
     ("-u --user", "string", "Username or UID (format: <name|uid>[:<group|gid>])"),
-    ("--wait-timeout", "patience", WAIT_TIMEOUT_HELP),
+    ("--wait-timeout", "wait_timeout", WAIT_TIMEOUT_HELP),
     ("-w --workdir", "string", "Working directory inside the container"),
 )
 _OF_NEW_SERVICES: tuple[tuple[str, str, str], ...] = (

@@ -72,7 +72,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     set_log_driver(task, given)
 
 
-def removed_in_vain(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:
+def unmatched_removals(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:
     """The removals that match nothing in `spec`, each by its flag and its position there.
 
     Leaves out those for which `apply_update` raises an error.
@@ -292,7 +292,7 @@ class PortSelector(NamedTuple):
 
     def among(self, ports: Sequence[pb.PortConfig], named: pb.PortConfig) -> set[int]:
         """The positions of the `ports` that match `named`, which is one of this flag's ports."""
-        found = {number for number, port in enumerate(ports) if self._means(named, port)}
+        found = {number for number, port in enumerate(ports) if self._matches_port(named, port)}
         if found or named.published_port:
             return found
         published = pb.PortConfig()
@@ -300,11 +300,11 @@ class PortSelector(NamedTuple):
         published.published_port = named.target_port
         for number, port in enumerate(ports):
             published.target_port = port.target_port
-            if self._means(published, port):
+            if self._matches_port(published, port):
                 found.add(number)
         return found
 
-    def _means(self, named: pb.PortConfig, port: pb.PortConfig) -> bool:
+    def _matches_port(self, named: pb.PortConfig, port: pb.PortConfig) -> bool:
         return (
             (named.target_port, named.protocol) == (port.target_port, port.protocol)
             and named.published_port in (0, port.published_port)

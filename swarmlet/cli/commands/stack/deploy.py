@@ -98,7 +98,7 @@ class _Terminal:
         self._followed[key] = self._waiting.add(service, is_changed=is_changed, must_complete=must_complete)
 
     def is_up(self, key: str) -> bool:
-        return key in self._followed and self._followed[key].has_come_up
+        return key in self._followed and self._followed[key].is_ready_for_dependents
 
     def failure(self, key: str) -> str | None:
         # The command ends with the reasons of all services.

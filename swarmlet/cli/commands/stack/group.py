@@ -189,9 +189,9 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
     """Warnings about what `compose up` would carry out."""
-    from swarmlet.compose.up.support import carried_out
+    from swarmlet.compose.up.support import supported_keys
 
-    if keys := carried_out(project.findings.ignored):
+    if keys := supported_keys(project.findings.ignored):
         yield f'"swarmlet compose up" carries out what a stack ignores: {", ".join(keys)}'
     if project.findings.relative_mounts and options.choose()[0].startswith("ssh://"):
         yield (

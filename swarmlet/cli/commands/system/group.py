@@ -247,7 +247,7 @@ def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_fil
         raise CliError(
             "choose one: --reset if other managers have the swarm's state, --force-new-cluster if none has"
         )
-    way = repairs.reset if reset else repairs.continue_alone
+    way = repairs.reset if reset else repairs.recover_as_single_manager
     try:
         click.echo(way(state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)))
     except OSError as error:

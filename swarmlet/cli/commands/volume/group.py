@@ -14,7 +14,7 @@ from swarmlet.cli.commands.volume.restore import restore
 from swarmlet.cli.commands.volume.transfer import export, import_archive, move, node_flag, replica_flag
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
-from swarmlet.cli.framework.completion import in_turn, names
+from swarmlet.cli.framework.completion import by_position, names
 from swarmlet.cli.framework.flags import filter_flag, format_flag, template_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
@@ -163,7 +163,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
     print_each(args, remove)
 
 
-@volume.command("claim", usage="[OPTIONS] VOLUME NODE", completes=in_turn(_complete, names("nodes")))
+@volume.command("claim", usage="[OPTIONS] VOLUME NODE", completes=by_position(_complete, names("nodes")))
 @replica_flag
 @BoolFlag.option(
     "-f", "--force", help="Claim this copy even if it is superseded, empty, or another is claimed"

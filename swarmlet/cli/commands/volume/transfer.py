@@ -13,7 +13,7 @@ import click
 from swarmlet.cli import pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
-from swarmlet.cli.framework.completion import files, for_flag, in_turn, names
+from swarmlet.cli.framework.completion import by_position, files, for_flag, names
 from swarmlet.cli.framework.flags import Flags, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
@@ -65,7 +65,7 @@ def export(options: GlobalOptions, args: tuple[str, ...], node: str, output: str
 
 
 @click.command(
-    "import", cls=Command, usage="[OPTIONS] VOLUME FILE|-", completes=in_turn(names("volumes"), files)
+    "import", cls=Command, usage="[OPTIONS] VOLUME FILE|-", completes=by_position(names("volumes"), files)
 )
 @node_flag("The node that gets the volume")
 @BoolFlag.option("--allow-outside-links", help="Accept symbolic links that lead out of the volume")
@@ -115,7 +115,10 @@ def import_archive(
 
 
 @click.command(
-    "move", cls=Command, usage="[OPTIONS] VOLUME [NODE]", completes=in_turn(names("volumes"), names("nodes"))
+    "move",
+    cls=Command,
+    usage="[OPTIONS] VOLUME [NODE]",
+    completes=by_position(names("volumes"), names("nodes")),
 )
 @BoolFlag.option("--cancel", help="Cancel the volume's move: its services start again where they were")
 @BoolFlag.option("-d", "--detach", help="Exit once the move has begun")

@@ -53,7 +53,7 @@ class ClusterEndpointTable:
         entry = self._entries.get(service_id)
         return () if entry is None or entry.networks is None else entry.networks
 
-    def is_near(self, view: Tables, service_id: str, node_id: str) -> bool:
+    def shares_network(self, view: Tables, service_id: str, node_id: str) -> bool:
         """Whether the node is on a network of the service. False if all nodes are told of the service."""
         return any(
             standalone_containers.is_on(view, node_id, network_id)

@@ -227,7 +227,7 @@ class NetworkAssignments:
         parts = []
         table = self._source.table
         for service_id in service_ids:
-            if table.is_near(self._source.store.view, service_id, self._node_id):
+            if table.shares_network(self._source.store.view, service_id, self._node_id):
                 knows = self._takes_changes and service_id in self._services
                 self._services.add(service_id)
                 parts.append(table.deltas_of(service_id, since if knows else 0))

@@ -36,7 +36,7 @@ class MessageConnection(Connection):
             return
         self._left.append(memoryview(header(length)))
         self._left.extend(map(memoryview, parts))
-        self._write_on()
+        self._write_pending()
 
     # ---- asyncio.Protocol
 
@@ -49,9 +49,9 @@ class MessageConnection(Connection):
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        self._write_on()
+        self._write_pending()
 
-    def _write_on(self) -> None:
+    def _write_pending(self) -> None:
         while self._left and not self._is_paused:
             piece, capacity = [], PIECE_BYTES
             while self._left and capacity:

@@ -45,7 +45,7 @@ async def hold_session(
     try:
         while (message := await mailbox.get()) is not None and not session.closed.is_set():
             yield pb.ManagerMessage.FromString(message)
-            session.speak()
+            session.send_pending()
         if session.error is not None:
             raise session.error
     finally:

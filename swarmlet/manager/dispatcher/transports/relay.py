@@ -26,7 +26,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.transport.bootstrap import RELAY_PROTOCOL
 from swarmlet.transport.close_reason import reason_of
 from swarmlet.transport.connection import Connection
-from swarmlet.transport.dialer import Dialer, speaks
+from swarmlet.transport.dialer import Dialer, has_negotiated
 from swarmlet.transport.framing import Frames, framed
 from swarmlet.util.task_set import cancel
 
@@ -101,7 +101,7 @@ class Relay:
             return await self.dispatcher.open(node_id, peer_address, first, sink)
         # Thousands of agents may have waited for this link.
         return await begun(
-            self.dispatcher.store.pacer, partial(link.open, node_id, peer_address, first, sink)
+            self.dispatcher.store.time_slicer, partial(link.open, node_id, peer_address, first, sink)
         )
 
     async def run(self) -> None:
@@ -158,7 +158,7 @@ class Relay:
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 transport = await self._dial(leader.node_id, leader.address, lambda: link)
-                if not speaks(transport, RELAY_PROTOCOL):
+                if not has_negotiated(transport, RELAY_PROTOCOL):
                     raise NotLeader(leader.address)
                 await link.accepted
         except BaseException as error:
@@ -204,7 +204,7 @@ class RelayedSession:
             report.messages.add(session=self._number, message=message)
             self._link.report_soon(size_bytes=len(message))
 
-    def speak(self) -> None:
+    def send_pending(self) -> None:
         """Call when the agent has read its earlier messages."""
         if self._is_full and not self._sink.is_full:
             self._is_full = False

@@ -19,7 +19,7 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.manager.dispatcher.transports.relay import BEAT_SECONDS, SILENT_BEATS, TAILS_KEPT
 from swarmlet.transport.authorization import Peer
-from swarmlet.transport.close_reason import ENDED, end_because
+from swarmlet.transport.close_reason import ENDED, encode_close_reason
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
 
@@ -124,7 +124,7 @@ class _Link(Connection):
             for frame in self._frames.feed(data):
                 report = pb.RelayReport.FromString(frame)
                 self._take_heartbeats(report)
-                self.dispatcher.store.pacer.soon(partial(self._take, report))
+                self.dispatcher.store.time_slicer.soon(partial(self._take, report))
         except (DecodeError, ValueError) as error:
             node_id = self.manager.node_id
             log.error("a manager does not keep to the protocol", manager=node_id, reason=str(error))
@@ -136,7 +136,7 @@ class _Link(Connection):
     def resume_writing(self) -> None:
         self.is_full = False
         for relayed in self._sessions.values():
-            relayed.speak()
+            relayed.send_pending()
 
     def connection_lost(self, _error: Exception | None) -> None:
         if self._accepting is not None:
@@ -152,7 +152,7 @@ class _Link(Connection):
                 sessions=len(sessions),
             )
         for relayed in sessions.values():
-            self.dispatcher.store.pacer.soon(relayed.lose)
+            self.dispatcher.store.time_slicer.soon(relayed.lose)
 
     # ---- from the other manager
 
@@ -169,7 +169,7 @@ class _Link(Connection):
         for hello in report.hellos:
             self._sessions[hello.session] = relayed = _Relayed(hello.session, self)
             # Under a new leader a thousand come in one report.
-            self.dispatcher.store.pacer.soon(partial(self._begin, relayed, hello))
+            self.dispatcher.store.time_slicer.soon(partial(self._begin, relayed, hello))
         for message in report.messages:
             if (relayed_or_none := self._sessions.get(message.session)) is not None:
                 relayed_or_none.receive(message.message)
@@ -180,7 +180,7 @@ class _Link(Connection):
             relayed.pauses += 1
         for relayed in self._named(report.free):
             relayed.pauses -= 1
-            relayed.speak()
+            relayed.send_pending()
         for relayed in self._named(report.ended):
             relayed.close()
 
@@ -284,10 +284,10 @@ class _Relayed:
         if self.session is not None:
             self.session.applied(version)
 
-    def speak(self) -> None:
+    def send_pending(self) -> None:
         """Call when there is room again."""
         if self.session is not None:
-            self._dispatcher.store.pacer.soon(self.session.speak)
+            self._dispatcher.store.time_slicer.soon(self.session.send_pending)
 
     def close(self) -> None:
         """Call when the agent has gone."""
@@ -330,5 +330,5 @@ class _Relayed:
         if not self._link.is_open:
             return
         reason = error if isinstance(error, SwarmletError) else Unavailable(ENDED)
-        self._link.notify(self._number, None, end_because(reason), is_end=True)
+        self._link.notify(self._number, None, encode_close_reason(reason), is_end=True)
         self._link.forget(self._number)

@@ -19,7 +19,7 @@ from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Session
 from swarmlet.manager.dispatcher.transports.buffered_writer import MessageConnection
 from swarmlet.manager.dispatcher.transports.relay import Relay, RelayedSession
 from swarmlet.transport.authorization import Peer
-from swarmlet.transport.close_reason import ENDED, end_because
+from swarmlet.transport.close_reason import ENDED, encode_close_reason
 from swarmlet.transport.framing import Frames
 from swarmlet.util.task_set import cancel
 
@@ -102,7 +102,7 @@ class _Stream(MessageConnection):
     def resume_writing(self) -> None:
         super().resume_writing()
         if self.session is not None:
-            self.session.speak()
+            self.session.send_pending()
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -152,7 +152,7 @@ class _Stream(MessageConnection):
         except Exception:
             log.exception("the session of an agent failed", node=self.node_id)
         finally:
-            self._send_goodbye(reason)
+            self._close_with_reason(reason)
             self._streams.ended(self)
 
     async def _hold_session(self, first: pb.AgentMessage) -> None:
@@ -161,7 +161,7 @@ class _Stream(MessageConnection):
             return
         try:
             self.session = session
-            self._go_on_reading()
+            self._resume_reading()
             await session.closed.wait()
             error = session.error
             is_deposed = isinstance(error, NotLeader) and not error.leader_address
@@ -179,17 +179,17 @@ class _Stream(MessageConnection):
         self._has_served = True
         self._first = self._loop.create_future()
         self._send_close_reason(reason)
-        self._go_on_reading()
+        self._resume_reading()
 
-    def _go_on_reading(self) -> None:
+    def _resume_reading(self) -> None:
         if not self.is_open:
             raise Unavailable("the connection was lost")
         self._transport.resume_reading()
 
     def _send_close_reason(self, reason: SwarmletError) -> None:
-        self.send(end_because(reason))
+        self.send(encode_close_reason(reason))
 
-    def _send_goodbye(self, reason: SwarmletError) -> None:
+    def _close_with_reason(self, reason: SwarmletError) -> None:
         if self.is_open:
             self._send_close_reason(reason)
             self._transport.close()

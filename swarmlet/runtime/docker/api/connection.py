@@ -177,7 +177,7 @@ async def documents(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str,
 
 async def agreed_version(url: str) -> Version:
     """The API version to use with the engine. Raises EngineUnavailable, or EngineUnusable with advice."""
-    oldest, newest = await spoken_versions(url)
+    oldest, newest = await supported_versions(url)
     if newest < API_VERSION_MIN:
         raise EngineUnusable(
             f"the Docker Engine at {url} speaks API {written(newest)}; {written(API_VERSION_MIN)} or newer "
@@ -186,7 +186,7 @@ async def agreed_version(url: str) -> Version:
     return min(newest, max(oldest, API_VERSION_MAX))
 
 
-async def spoken_versions(url: str) -> ApiVersions:
+async def supported_versions(url: str) -> ApiVersions:
     """The API versions that the engine supports. Raises EngineUnavailable."""
     connection = Connection(url)
     try:

@@ -469,7 +469,9 @@ def test_an_update_is_done_without_a_slot_that_had_no_node_before_but_not_withou
     assert not watched.see(updating(pb.UPDATE_STATE_UPDATING), task(1, **new), waiting, *lost)
 
     assert watched.see(updating(pb.UPDATE_STATE_COMPLETED), after=6) is had_a_task
-    assert watched.convergence.look(watched.now).unplaced == ("web.2: no suitable node" if had_a_task else "")
+    assert watched.convergence.evaluate(watched.now).unplaced == (
+        "web.2: no suitable node" if had_a_task else ""
+    )
 
 
 @pytest.mark.parametrize(("state", "is_over"), [(pb.NODE_STATE_DOWN, True), (pb.NODE_STATE_READY, False)])

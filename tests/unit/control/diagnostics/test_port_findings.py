@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.control.diagnostics.network_state import read_published
-from swarmlet.control.diagnostics.port_findings import port_findings, without_consequences
+from swarmlet.control.diagnostics.port_findings import port_findings, without_secondary_findings
 from tests.builders import a_service, a_task, make_store
 
 PORT = pb.PortConfig(target_port=80, published_port=8080)
@@ -77,7 +77,7 @@ def test_what_a_cut_path_does_to_ports_is_told_once() -> None:
     ]
     other = pb.NetworkFinding(kind="unpublished-port", text=f"{text}no task serves it")
 
-    kept, reported = without_consequences([*lost, other])
+    kept, reported = without_secondary_findings([*lost, other])
 
     assert kept == other
     assert reported.severity == pb.FINDING_SEVERITY_NOTE

@@ -16,7 +16,7 @@ from swarmlet.api.errors import (
     NotLeader,
 )
 from swarmlet.api.ids import ID_LENGTH
-from swarmlet.control.names import invent_name
+from swarmlet.control.names import generate_name
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.service_spec import validate_service_spec
 from tests.builders import (
@@ -155,7 +155,7 @@ async def test_a_service_without_a_name_gets_one() -> None:
 
 
 def test_an_invented_name_is_free_even_when_most_are_taken() -> None:
-    name = invent_name(random.Random(1), lambda name: not name[-1].isdigit())
+    name = generate_name(random.Random(1), lambda name: not name[-1].isdigit())
 
     assert name[-1].isdigit()
 

@@ -55,7 +55,7 @@ async def leader(pebble, monkeypatch):
     await runner.setup()
     for address in (SWARM, OTHER):
         await web.TCPSite(runner, address, PORT).start()
-    async with leading(issuer.real_outside(""), lambda: datetime.now(UTC), pebble.settings) as leader:
+    async with leading(issuer.default_dependencies(""), lambda: datetime.now(UTC), pebble.settings) as leader:
         yield leader
     await runner.cleanup()
 

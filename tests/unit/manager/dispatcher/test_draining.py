@@ -92,7 +92,7 @@ async def test_no_task_is_stopped_early_because_its_leader_was_replaced(connect)
         other.confirms = False
         # What the agents are told waits until the leadership is over.
         for _ in range(20):
-            dispatcher.store.pacer.soon(lambda: time.sleep(SHARED_SECONDS))
+            dispatcher.store.time_slicer.soon(lambda: time.sleep(SHARED_SECONDS))
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
         await asyncio.sleep(5 * SHARED_SECONDS)
 

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 from swarmlet.manager.dispatcher.session import Session
-from swarmlet.manager.dispatcher.session_balancer import keep_spread, moves
+from swarmlet.manager.dispatcher.session_balancer import balance_sessions, moves
 from tests.sim.clock import run_virtually
 
 
@@ -83,7 +83,7 @@ def test_agents_that_reach_the_leader_alone_are_left_in_peace() -> None:
 
     async def come_back_each_time() -> None:
         held = {"": [a_session(f"w{number}") for number in range(20)], "a": [], "b": []}
-        spreading = asyncio.create_task(keep_spread(lambda: held, random.Random(1)))
+        spreading = asyncio.create_task(balance_sessions(lambda: held, random.Random(1)))
         await asyncio.sleep(60.0)
         spreading.cancel()
 

@@ -136,14 +136,14 @@ async def test_a_session_that_begins_when_its_agent_has_just_gone_is_ended(
 ) -> None:
     node = a_node()
     store = make_store(node)
-    store.pacer = TimeSlicer()
+    store.time_slicer = TimeSlicer()
 
     async with leading(store) as dispatcher:
         await dispatcher.begun()
         begin = dispatcher._begin_session
 
         def begin_and_go(*of: Any) -> Session:
-            dispatcher.store.pacer.soon(opening.cancel)
+            dispatcher.store.time_slicer.soon(opening.cancel)
             return begin(*of)
 
         monkeypatch.setattr(dispatcher, "_begin_session", begin_and_go)

@@ -98,7 +98,7 @@ async def test_what_is_said_after_a_leadership_does_not_wait_for_the_next_one() 
         agent = await FakeAgent(dispatcher, node.id).connect()
         # The agent hears of the end a little later.
         for _ in range(20):
-            dispatcher.store.pacer.soon(lambda: time.sleep(SHARED_SECONDS))
+            dispatcher.store.time_slicer.soon(lambda: time.sleep(SHARED_SECONDS))
 
     agent.report(task.id, pb.TASK_STATE_RUNNING)
     await agent.until(lambda: agent.error is not None)

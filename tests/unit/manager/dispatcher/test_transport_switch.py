@@ -77,7 +77,7 @@ async def a_swarm(state_dir, nodes, *, has_stream=True, prefers_stream=False):
                 rng=random.Random(3),
                 prefers_stream=prefers_stream,
             )
-            moving = asyncio.create_task(transport_switch.keep_on_transport(dispatcher, address))
+            moving = asyncio.create_task(transport_switch.migrate_sessions(dispatcher, address))
             try:
                 async with an_agent(link, state_dir):
                     yield Swarm(dispatcher, link)

@@ -36,7 +36,7 @@ def test_the_error_of_a_task_is_cut_because_programs_write_it() -> None:
     report = pb.StatusReport()
     report.updates.add(task_id=task.id, status=pb.TaskStatus(err="x" * 1_000_000))
 
-    (update,) = validation.believable_updates(report, make_store(task).view.tasks)
+    (update,) = validation.valid_updates(report, make_store(task).view.tasks)
 
     assert len(update.status.err) == validation.TEXT_LENGTH_MAX
 
@@ -71,7 +71,7 @@ def test_a_status_that_no_store_should_hold_is_refused() -> None:
         update.status.endpoint_addresses.add(address="127.0.0.1", port=number)
 
     with pytest.raises(InvalidArgument):
-        validation.believable_updates(report, make_store(task).view.tasks)
+        validation.valid_updates(report, make_store(task).view.tasks)
 
 
 @pytest.mark.parametrize(

@@ -47,13 +47,13 @@ def test_engine_that_starts_after_the_daemon_has_its_users_refusals_hold(
     host = HostSide(Names("swi-1", Path("/run/netns/1")))
     monkeypatch.setattr(host, "_iptables", firewall)
 
-    assert host._let_through() == 0
+    assert host._allow_forwarding() == 0
     writes = firewall.writes
-    assert host._let_through() == 0
+    assert host._allow_forwarding() == 0
     assert firewall.writes == writes
     assert "-j DOCKER-USER" not in firewall.rules
 
     firewall.has_engine, generation = True, 2
 
-    assert host._let_through() == 0
+    assert host._allow_forwarding() == 0
     assert "-j DOCKER-USER" in firewall.rules

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.network.ingress import published_ports as module
 from swarmlet.network.ingress.backend import Forwards, PortBackend
 from swarmlet.network.ingress.nftables import NFTABLES
-from swarmlet.network.ingress.published_ports import ways_back
+from swarmlet.network.ingress.published_ports import return_addresses
 from swarmlet.network.ingress.routing_mesh import Attach, IngressNetwork, ingress_ports
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
@@ -32,7 +32,7 @@ def test_ways_back_are_there_before_a_service_that_asks_has_its_first_task(
 ) -> None:
     services = [pb.ServiceEndpoints(ports=[PLAIN]), pb.ServiceEndpoints(ports=ports)]
 
-    assert (ways_back(EndpointTable(services)) is not None) == needed
+    assert (return_addresses(EndpointTable(services)) is not None) == needed
 
 
 class Embedded:

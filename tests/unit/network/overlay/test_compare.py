@@ -14,10 +14,10 @@ from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry
 from swarmlet.network.netlink.rtnetlink import Change, attributes
 from swarmlet.network.overlay.compare import (
     changes_of,
+    diff_peers,
     entries_of,
     forwarding_steps,
     neighbour_steps,
-    turn_between,
 )
 from swarmlet.network.overlay_spec import OverlayPeer
 
@@ -123,7 +123,7 @@ def test_the_short_way_ends_where_the_long_one_does(
     before, after = staying | going, staying | coming
     had, desired = entries_of(before), entries_of(after)
 
-    turn = turn_between(before, after, had)
+    turn = diff_peers(before, after, had)
 
     changes = changes_of(LINK, turn)
     on_device = [change for change in changes if _is_fdb(change)]

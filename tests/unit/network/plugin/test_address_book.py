@@ -93,7 +93,7 @@ async def test_leases_are_kept_over_a_reboot_while_no_manager_answers(node, monk
         await node.choose()
     await node.book.claim("n1", "10.0.1.40/24")
     node.cut_off_seconds = 0.0
-    await node.book.give_back()
+    await node.book.release_unused()
     assert [each.address for each in node.described.lease_requests] == ["10.0.1.50/24"]
 
 
@@ -110,7 +110,7 @@ async def test_a_recalled_address_is_released_when_it_is_unused_and_never_used_a
     assert not node.described.released_addresses
 
     node.used.clear()
-    await node.book.give_back()
+    await node.book.release_unused()
     node.boot()
     await node.tell()
 

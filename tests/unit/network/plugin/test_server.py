@@ -217,7 +217,7 @@ async def test_a_socket_that_was_removed_is_made_again(tmp_path: Path) -> None:
     engine = Engine(tmp_path / "swarmlet.sock", Host())
     engine.path.unlink()
 
-    await plugin.stay_reachable()
+    await plugin.ensure_socket()
 
     assert await engine.post("Plugin.Activate", b"") == {"Implements": ["NetworkDriver"]}
     await plugin.close()

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity
 from swarmlet.control.certificates import CertificateAuthority
-from swarmlet.node.connection_warnings import way_back
+from swarmlet.node.connection_warnings import certificate_remedy
 from swarmlet.node.security import cert_renewal
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.transport.authorization import Peer
@@ -81,9 +81,9 @@ def test_a_node_whose_clock_is_ahead_does_not_renew_without_pause(
 ) -> None:
     cluster = Cluster()
     authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
-    keeper = kept(cluster.identity("n1", WORKER, lifetime=HOUR), authority, lambda: cluster.now + ahead)
+    renewer = kept(cluster.identity("n1", WORKER, lifetime=HOUR), authority, lambda: cluster.now + ahead)
 
-    run_for(timedelta(minutes=1), keeper.run, monkeypatch)
+    run_for(timedelta(minutes=1), renewer.run, monkeypatch)
 
     assert authority.signed >= 1
 
@@ -94,18 +94,18 @@ def test_a_leader_replaces_a_certificate_that_it_signed_while_its_clock_was_ahea
     cluster = Cluster()
     authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
     early = cluster.identity("n1", MANAGER, signed_ago=-5 * HOUR)
-    keeper = kept(early, authority, lambda: cluster.now)
+    renewer = kept(early, authority, lambda: cluster.now)
 
-    run_for(timedelta(minutes=1), keeper.run, monkeypatch)
+    run_for(timedelta(minutes=1), renewer.run, monkeypatch)
 
-    assert keeper.identity.not_before <= cluster.now
+    assert renewer.identity.not_before <= cluster.now
 
 
 @pytest.mark.parametrize("off", [timedelta(days=-365), timedelta(days=365)])
 def test_a_node_with_a_wrong_clock_is_told_to_set_it_before_it_leaves(off: timedelta) -> None:
     cluster = Cluster()
 
-    advice = way_back(cluster.manager(), cluster.now + off)
+    advice = certificate_remedy(cluster.manager(), cluster.now + off)
 
     shown = f"{cluster.now + off:%Y-%m-%d %H:%M}"
     assert shown in advice
@@ -115,7 +115,7 @@ def test_a_node_with_a_wrong_clock_is_told_to_set_it_before_it_leaves(off: timed
 def test_a_node_with_a_valid_certificate_needs_no_way_back() -> None:
     cluster = Cluster()
 
-    assert way_back(cluster.manager(), cluster.now) == ""
+    assert certificate_remedy(cluster.manager(), cluster.now) == ""
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ async def test_a_node_that_cannot_renew_any_more_says_what_to_do(
 ) -> None:
     monkeypatch.setattr(cert_renewal, "RETRY_SECONDS_MAX", 0.01)
     old = Cluster().identity("n1", role, signed_ago=timedelta(days=100))
-    keeper = CertificateRenewer(
+    renewer = CertificateRenewer(
         identity=old,
         save=lambda _identity, _lock: None,
         managers=list,
@@ -138,8 +138,8 @@ async def test_a_node_that_cannot_renew_any_more_says_what_to_do(
 
     with capture_logs() as logs, suppress(TimeoutError):
         async with asyncio.timeout(0.2):
-            await keeper.run()
+            await renewer.run()
 
     output = next(entry for entry in logs if entry["log_level"] == "error")
-    assert f"expired at {old.not_after}" in output["what_to_do"]
-    assert advice in output["what_to_do"]
+    assert f"expired at {old.not_after}" in output["remedy"]
+    assert advice in output["remedy"]

@@ -104,13 +104,13 @@ def test_a_demoted_manager_relays_no_sessions(monkeypatch: pytest.MonkeyPatch) -
     accepted: list[Peer] = []
     manager = Manager.__new__(Manager)
     manager._identity = lambda: cast(Identity, SimpleNamespace(cluster_id="c1"))
-    manager._standing = standing(a_store(m2=WORKER), FakeRaft())
+    manager._peer_roles = standing(a_store(m2=WORKER), FakeRaft())
     manager._relayed = cast(RelayedSessions, SimpleNamespace(accept=accepted.append))
 
     with pytest.raises(PermissionDenied, match="is not a swarm manager any more"):
         manager._admit_relay(asyncio.Transport())
 
-    manager._standing = standing(a_store(m2=MANAGER), FakeRaft())
+    manager._peer_roles = standing(a_store(m2=MANAGER), FakeRaft())
     manager._admit_relay(asyncio.Transport())
     assert accepted == [caller("m2")]
 
@@ -133,8 +133,8 @@ HARMLESS = [
 def test_raft_hears_of_a_demoted_manager_only_what_it_is_told_so_for() -> None:
     raft = FakeRaft()
     guard = PeerGuard(cast(RaftNode, raft), standing(a_store(m2=WORKER, m3=MANAGER), raft))
-    guard.let_in(caller("m2"))
-    guard.let_in(caller("m3"))
+    guard.register_caller(caller("m2"))
+    guard.register_caller(caller("m3"))
 
     for message in FORGED + HARMLESS:
         guard.on_message("m2", message)

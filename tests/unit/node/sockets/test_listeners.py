@@ -31,7 +31,7 @@ os.execv(sys.executable, [sys.executable, "-m", "swarmlet", *sys.argv[2:]])
 
 @pytest.fixture
 def place():
-    """Keepers end with their directory."""
+    """Socket holders end with their directory."""
     directory = Path(tempfile.mkdtemp(prefix="swl-", dir="/tmp"))
     yield directory
     shutil.rmtree(directory)
@@ -116,7 +116,7 @@ def test_the_socket_for_tasks_is_never_put_where_a_link_leads(place):
     assert list((place / "other").iterdir()) == []
 
 
-def test_without_a_daemon_a_keeper_refuses_clients_and_ends_once_nobody_needs_it(place, monkeypatch):
+def test_without_a_daemon_a_socket_holder_refuses_clients_and_ends_once_nobody_needs_it(place, monkeypatch):
     monkeypatch.setattr(holder, "RESTARTING_TIMEOUT_SECONDS", 0.0)
     with bind_private(place / "keeper") as handover, bind_private(place / "api") as listener:
         handover.listen()

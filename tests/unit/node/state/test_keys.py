@@ -305,7 +305,7 @@ def sealed_file(state: StateDir) -> Path:
 
 
 def reseal(state: StateDir, keystore: KeyStore) -> None:
-    """What raft does with its files, and the vault with its own, after the keys have changed."""
+    """What raft does with its files, and the keystore with its own, after the keys have changed."""
     path = sealed_file(state)
     content = keystore.keys.ring.open(path.read_bytes(), b"")
     aside = path.with_suffix(".tmp")
@@ -316,7 +316,7 @@ def reseal(state: StateDir, keystore: KeyStore) -> None:
 
 
 def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
-    """The vault, by the one of the unlock keys that opens it."""
+    """The keystore, by the one of the unlock keys that opens it."""
     for unlock_key in unlock_keys:
         try:
             keystore, identity = KeyStore.open(state, "one", unlock_key)
@@ -324,7 +324,7 @@ def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
             continue
         assert identity == MANAGER
         return keystore
-    raise AssertionError("none of the keys opens the vault")
+    raise AssertionError("none of the keys opens the keystore")
 
 
 @settings(max_examples=40, deadline=None)

@@ -9,11 +9,11 @@ def _inspected(started_at: str) -> dict[str, object]:
 
 def test_a_container_that_was_restarted_unseen_has_ended() -> None:
     container = Container("c1")
-    container.saw(_inspected("2026-01-01T00:00:00Z"))
-    container.saw(_inspected("2026-01-01T00:00:00Z"))
+    container.update_from(_inspected("2026-01-01T00:00:00Z"))
+    container.update_from(_inspected("2026-01-01T00:00:00Z"))
     assert container.is_running
 
-    container.saw(_inspected("2026-01-01T00:00:09Z"))
+    container.update_from(_inspected("2026-01-01T00:00:09Z"))
 
     assert container.ended.is_set()
     assert container.exit_code == 137

@@ -8,7 +8,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.container_state import ContainerState
-from swarmlet.runtime.process.health import HealthCheck, keep_checking
+from swarmlet.runtime.process.health import HealthCheck, monitor_health
 
 FAST = HealthCheck(command=("probe",), interval_seconds=0.001, retries=3)
 
@@ -54,7 +54,7 @@ def test_malformed_check_is_refused(test: list[str]) -> None:
 async def test_first_success_makes_healthy() -> None:
     timeouts, probe = answers(False, True)
     life = ContainerState(health="starting")
-    running = asyncio.create_task(keep_checking(FAST, probe, life))
+    running = asyncio.create_task(monitor_health(FAST, probe, life))
 
     await life.health_known.wait()
 
@@ -68,7 +68,7 @@ async def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
     timeouts, probe = answers(True, False, False, True, False, False, False)
     life = ContainerState(health="starting")
 
-    await keep_checking(FAST, probe, life)
+    await monitor_health(FAST, probe, life)
 
     assert life.health == "unhealthy"
     assert life.unhealthy.is_set()
@@ -81,7 +81,7 @@ async def test_failures_in_the_start_period_do_not_count() -> None:
     )
     _, probe = answers(False, False, False, True, False)
     life = ContainerState(health="starting")
-    running = asyncio.create_task(keep_checking(check, probe, life))
+    running = asyncio.create_task(monitor_health(check, probe, life))
 
     await life.health_known.wait()
     assert life.health == "healthy"

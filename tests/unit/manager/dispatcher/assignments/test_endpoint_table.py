@@ -160,7 +160,7 @@ async def test_nothing_is_made_for_an_agent_that_has_gone() -> None:
         session.close()
         sent = len(agent.versions)
         session.everything_changed()
-        session.speak()
+        session.send_pending()
 
         await agent.until(lambda: agent.error is not None)
         assert len(agent.versions) == sent

@@ -257,7 +257,7 @@ async def test_a_new_link_leaves_the_event_loop_to_others_while_sessions_begin(
     link = relay_module._Link("m1", "")
     first = pb.AgentMessage(hello=pb.Hello())
     store = make_store(NODE)
-    store.pacer = time_slicer.TimeSlicer()
+    store.time_slicer = time_slicer.TimeSlicer()
     async with leading(store, managers=()) as dispatcher:
         relay = Relay(dispatcher, cast(Any, Leadership("")), dial=cast(Any, None), address="", nodes_min=1)
         relay._linking = asyncio.get_running_loop().create_future()
@@ -346,7 +346,7 @@ async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_com
         await asyncio.sleep(0.05)
         wire.written.clear()
         for _ in range(200):
-            dispatcher.store.pacer.soon(lambda: time.sleep(time_slicer.SHARED_SECONDS))
+            dispatcher.store.time_slicer.soon(lambda: time.sleep(time_slicer.SHARED_SECONDS))
         for _ in range(10):
             link.data_received(beat)
             await asyncio.sleep(0.05)

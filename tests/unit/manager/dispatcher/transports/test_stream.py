@@ -66,8 +66,8 @@ async def test_a_node_that_is_not_ready_says_so_only_now_and_then() -> None:
     ):
         readiness = Readiness(SimulatedRuntime("h"), a_link(address))
         readiness.reason = "permission denied"
-        await readiness.tell()
-        await readiness.tell()
+        await readiness.report_reason()
+        await readiness.report_reason()
 
     assert let_in == [NODE.id]
 
