@@ -5,6 +5,13 @@ from __future__ import annotations
 from swarmlet.api import pb
 
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
+HEARTBEAT_FAILURE = "heartbeat failure"
+NOT_RESTARTED = "its daemon was stopped and has not come back"
+
+
+def is_silent(node: pb.Node) -> bool:
+    """Whether a node is Down for lack of heartbeats, and not for a reason that its daemon has reported."""
+    return node.status.message in ("", HEARTBEAT_FAILURE, NOT_RESTARTED)
 
 
 def is_shutting_down(node: pb.Node) -> bool:

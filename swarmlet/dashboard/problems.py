@@ -302,14 +302,23 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
         yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED)
     lost = [manager["id"] for manager in managers if not manager["reachable"]]
     spare = (len(managers) - 1) // 2 - len(lost)
-    for node_id in lost:
-        more = (
-            "If one more is lost, nothing can be changed until it is back."
-            if spare <= 0
-            else f"{spare} more can be lost before nothing can be changed."
+    if lost and spare <= 0:
+        listed = ", ".join(sorted(names.get(node_id, node_id) for node_id in lost))
+        yield Problem(
+            WARNING,
+            "manager",
+            "margin",
+            "The swarm cannot lose another manager",
+            f"{len(lost)} of {len(managers)} managers cannot be reached: {listed}. "
+            "If one more is lost, nothing can be changed until it is back.",
+            advice='If a manager is gone for good, "swarmlet node add USER@HOST" replaces it by a host with '
+            'its name or address, and "swarmlet node rm --uninstall NODE" removes it.',
         )
-        if node_id not in covered or spare <= 0:
+        return
+    for node_id in lost:
+        if node_id not in covered:
             title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
+            more = f"{spare} more can be lost before nothing can be changed."
             yield Problem(WARNING, "manager", node_id, title, more)
 
 

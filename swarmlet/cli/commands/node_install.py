@@ -12,6 +12,7 @@ from swarmlet.cli.framework.command import BoolFlag, Choice, Command, Flag
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import advertise_flag, data_path_flag, kernel_settings_flag
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import warn
 from swarmlet.cli.values import DURATION, parse_positive_duration
 
 
@@ -22,7 +23,7 @@ from swarmlet.cli.values import DURATION, parse_positive_duration
 @click.option(
     "--role",
     type=Flag("string", Choice("role", "worker", "manager")),
-    help='Role of the nodes ("worker", "manager") (default "worker")',
+    help='Role of the nodes ("worker", "manager") (default "worker", or that of the node it replaces)',
 )
 @click.pass_obj
 def add(
@@ -38,6 +39,8 @@ def add(
     A host is [user@]host[:port]; the user is root, or may use sudo without a password. A Docker Engine is
     installed only where there is none. New managers enter the current context. Running it again changes
     nothing.
+
+    A host with the name or address of a Down node replaces that node, and gets its labels and role.
     """
     from swarmlet.cli.commands.network.diagnose import diagnose
     from swarmlet.cli.provision.enroll import add_nodes
@@ -46,7 +49,14 @@ def add(
     hosts = hosts_from(args)
     request = join_request(hosts, advertise_addr, data_path_addr)
     client = add_nodes(options, hosts, request, role=role or "", kernel_settings=not no_kernel_settings)
-    if not diagnose(client, "", as_json=False):
+    down = [node for node in client.find(pb.Node) if node.status.state == pb.NODE_STATE_DOWN]
+    warn(
+        f"WARNING: manager {node.description.hostname} is Down, and still counts for the majority. If it is "
+        f'gone for good, run "swarmlet node rm --uninstall {node.id}"'
+        for node in down
+        if node.manager_status.reachability == pb.REACHABILITY_UNREACHABLE
+    )
+    if not diagnose(client, "", as_json=False, known_down={node.id for node in down}):
         raise CliError(
             'failed at the step "diagnose the network": the hosts have joined, but there are the problems '
             'above.\nRun "swarmlet network diagnose" when they are mended.'

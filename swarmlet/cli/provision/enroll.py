@@ -6,8 +6,9 @@ Each step compares what is with what should be, so a command that was interrupte
 from __future__ import annotations
 
 import re
-import time
+import threading
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from typing import TypeVar
 
 import click
@@ -19,16 +20,18 @@ from swarmlet.cli import contexts
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, DaemonError, NotFound, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions, user_errors
+from swarmlet.cli.provision import replace
 from swarmlet.cli.provision.host import Host, Refused
+from swarmlet.cli.provision.waiting import parallel_failures_of, wait_until
+from swarmlet.cli.remote import session
 from swarmlet.cli.requests import warn
 
 SSH_LABEL = "swarmlet.ssh"
-"""A node's label with the [user@]host[:port] that it was added by, for `node upgrade`."""
+"""A node's label with the [user@]host[:port] that it was added by, for later logins."""
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
 _RESTORE_TIMEOUT_SECONDS = 600.0
-_POLL_SECONDS = 0.5
 
 Response = TypeVar("Response")
 
@@ -123,11 +126,17 @@ def add_nodes(
     role: str,
     kernel_settings: bool,
 ) -> Client:
-    """`role` is empty for workers that are new, and members as they are. Raises CliError."""
+    """Adds the hosts in parallel, each in place of a Down node with its name or address. Raises CliError.
+
+    Without a `role`, a member keeps its own, a replacement gets that of the former node, and others are
+    workers. The leader lets new managers vote one at a time.
+    """
     client = options.connect()
     cluster = client.get(pb.Cluster)
     if (running := client.read(client.local.Info, pb.SwarmInfoRequest()).version) != version.current():
         warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
+    former: dict[Host, list[pb.Node]] = {}
+    context_lock = threading.Lock()
 
     def check(host: Host) -> None:
         host.check()
@@ -135,37 +144,34 @@ def add_nodes(
             host.check_new()
         else:
             _check_member(client, host, cluster.id, role)
+        former[host] = replace.find_former(client, host)
 
-    # Nothing is changed unless all can be added.
-    fail_with(failures_of(check, hosts))
-    for host in hosts:
+    def add(host: Host) -> None:
         if host.membership is None:
             host.install(kernel_settings=kernel_settings)
         else:
             host.admit()
-        with host.step("join the swarm"):
-            if host.membership is None:
-                node_id = _join(client, connect(options, host), role or "worker", request)
-            else:
-                node_id = host.membership.node_id
-            found = _settle(client, host, node_id, is_manager=role == "manager")
-            if found.spec.role == pb.NODE_ROLE_MANAGER:
+        node = _enroll(client, options, host, request, role or replace.role_of(former[host]), former[host])
+        with host.step("update the context"), context_lock:
+            for each in former[host]:
+                _remove_from_context(options, host, each)
+            if node.spec.role == pb.NODE_ROLE_MANAGER:
                 _add_to_context(options, host)
-        was_there = host.membership is not None
-        now = word_of(pb.NodeRole, found.spec.role)
+        with host.step("remove the former node"):
+            for each in former[host]:
+                replace.remove(client, each, node)
+        now = word_of(pb.NodeRole, node.spec.role)
         click.echo(
-            f"{host} is a {now} of the swarm." if was_there else f"{host} joined the swarm as a {now}."
+            f"{host} is a {now} of the swarm." if host.membership else f"{host} joined the swarm as a {now}."
         )
+
+    # One at a time, as ssh may ask for a password or about a host's key.
+    fail_with(failures_of(_log_in, hosts))
+    # Nothing is changed unless all can be added.
+    fail_with(parallel_failures_of(check, hosts))
+    replace.check_distinct(former.values())
+    fail_with(parallel_failures_of(add, hosts))
     return client
-
-
-def wait_until(why_not: Callable[[], str], timeout_seconds: float) -> None:
-    """Waits until `why_not` returns nothing. Raises CliError with its last text."""
-    deadline = time.monotonic() + timeout_seconds
-    while reason := why_not():
-        if time.monotonic() > deadline:
-            raise CliError(f"{reason} after {timeout_seconds:.0f} s")
-        time.sleep(_POLL_SECONDS)
 
 
 def why_not_ready(node: pb.Node) -> str:
@@ -181,8 +187,21 @@ def why_not_ready(node: pb.Node) -> str:
     return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"
 
 
+def leads_to(url: str, node: pb.Node) -> bool:
+    """Whether an ssh destination has the node's address or name, or the host and port of its label."""
+    destination = session.parse(url)
+    labelled = node.spec.labels.get(SSH_LABEL, "").rpartition("@")[2]
+    is_named = destination.host in (node.status.addr, node.description.hostname)
+    return is_named or str(destination).rpartition("@")[2] == labelled
+
+
 def connect(options: GlobalOptions, host: Host) -> Client:
     return options._replace(host=host.destination.url, context="").connect()
+
+
+def _log_in(host: Host) -> None:
+    with host.step("connect"):
+        session.share(host.destination)
 
 
 def _check_state(host: Host) -> None:
@@ -233,6 +252,29 @@ def _with_address(
     return send()
 
 
+def _enroll(
+    client: Client,
+    options: GlobalOptions,
+    host: Host,
+    request: pb.SwarmJoinRequest,
+    role: str,
+    former: Sequence[pb.Node],
+) -> pb.Node:
+    """Returns the ready node of an installed host."""
+    request = deepcopy(request)
+    with host.step("demote the former node"):
+        for each in former:
+            replace.demote(client, host, each)
+            # Until it has the labels, which constraints may exclude.
+            request.availability = pb.NODE_AVAILABILITY_PAUSE
+    with host.step("join the swarm"):
+        if host.membership is None:
+            node_id = _join(client, connect(options, host), role or "worker", request)
+        else:
+            node_id = host.membership.node_id
+        return _settle(client, host, node_id, is_manager=role == "manager", former=former)
+
+
 def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:
     """Returns the node's id. The token travels on ssh's standard input, like every request."""
     tokens = manager.get(pb.Cluster).join_tokens
@@ -247,18 +289,24 @@ def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinReque
     return daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).node_id
 
 
-def _settle(client: Client, host: Host, node_id: str, *, is_manager: bool = False) -> pb.Node:
+def _settle(
+    client: Client, host: Host, node_id: str, *, is_manager: bool = False, former: Sequence[pb.Node] = ()
+) -> pb.Node:
     """Labels the node, promotes it if needed, and waits until it is ready."""
 
     def edit(node: pb.Node) -> None:
-        node.spec.labels[SSH_LABEL] = str(host)
+        # A new node may have inherited the label of a former one, from a backup.
+        if SSH_LABEL not in node.spec.labels or host.membership is None:
+            node.spec.labels[SSH_LABEL] = str(host)
+        if former and node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+            node.spec.availability = pb.NODE_AVAILABILITY_ACTIVE
+        node.spec.labels.update({**replace.labels_of(former), **node.spec.labels})
         if is_manager:
             node.spec.role = pb.NODE_ROLE_MANAGER
 
     found = client.get(pb.Node, node_id)
-    # A new node may have inherited the label of a former one, from a backup.
-    is_labelled = SSH_LABEL in found.spec.labels and host.membership is not None
-    if not is_labelled or (is_manager and found.spec.role != pb.NODE_ROLE_MANAGER):
+    edit(desired := deepcopy(found))
+    if desired != found:
         client.update(pb.Node, node_id, edit)
     wait_until(lambda: why_not_ready(client.get(pb.Node, node_id)), _READY_TIMEOUT_SECONDS)
     return client.get(pb.Node, node_id)
@@ -270,3 +318,15 @@ def _add_to_context(options: GlobalOptions, host: Host) -> None:
         with user_errors():
             contexts.save(name, [*hosts.split(","), host.destination.url])
         host.say(f'added to the context "{name}"')
+
+
+def _remove_from_context(options: GlobalOptions, host: Host, former: pb.Node) -> None:
+    """Removes the destination of a former node, unless it leads to the host that replaces it."""
+    hosts, name = options.choose()
+    if name and hosts.startswith("ssh://"):
+        own = {host.destination.host, host.hostname, *host.addresses}
+        urls = hosts.split(",")
+        kept = [url for url in urls if not leads_to(url, former) or session.parse(url).host in own]
+        if kept and kept != urls:
+            with user_errors():
+                contexts.save(name, kept)

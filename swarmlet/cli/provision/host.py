@@ -67,6 +67,11 @@ class Host:
         """Known after `check`."""
         return self._facts.get("hostname", "")
 
+    @property
+    def addresses(self) -> set[str]:
+        """Its own, without loopback. Known after `check`."""
+        return {self.login.address, *self._facts.get("addresses", "").split()} - {"", "127.0.0.1", "::1"}
+
     def say(self, text: str) -> None:
         click.echo(f"{self}: {text}", err=True)
 

@@ -20,8 +20,9 @@ from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.provision.enroll import SSH_LABEL, wait_until, why_not_ready
+from swarmlet.cli.provision.enroll import SSH_LABEL, why_not_ready
 from swarmlet.cli.provision.host import Host, Refused, hosts_from
+from swarmlet.cli.provision.waiting import wait_until
 
 _UPGRADE_LABEL = "swarmlet.upgrade"
 _OLD_HEARTBEAT_NS = 10_000_000_000

@@ -47,6 +47,7 @@ needs_engine() {
 check() {
   report system "$(uname -s)"
   report hostname "$(uname -n)"
+  report addresses "$(hostname -I 2>/dev/null)"
   report python "$(python pass)"
   report venv "$(python 'import ensurepip, venv')"
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi

@@ -18,7 +18,7 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.departure import restart_grace_seconds
+from swarmlet.api.departure import HEARTBEAT_FAILURE, NOT_RESTARTED, restart_grace_seconds
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.store.store import Store, Transaction
 
@@ -31,8 +31,6 @@ AFTER_RESTART_SECONDS = 10.0
 """The least grace period when a manager restarts: nodes that found no leader try less often."""
 READING_SECONDS = 0.001
 RETRY_SECONDS = 0.5
-HEARTBEAT_FAILURE = "heartbeat failure"
-NOT_RESTARTED = "its daemon was stopped and has not come back"
 REASON_LENGTH_MAX = 1_000
 """Of the reason that a node gives for not being ready."""
 _IDLE_SECONDS = 3600.0

@@ -11,6 +11,7 @@ from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.cli.fakes import FakeDaemon, serving
+from tests.unit.cli.provisioning import Servers
 from tests.unit.control.fakes import make_desk
 
 
@@ -37,3 +38,8 @@ def cluster(
     found = Cluster(tmp_path / "s.sock", make_desk(a_cluster(feature_level=FEATURE_LEVEL), *objects))
     with served(found):
         yield found
+
+
+@pytest.fixture
+def servers(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Servers:
+    return Servers(cluster, monkeypatch, tmp_path)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import click
@@ -23,9 +23,15 @@ _ALL = "*"
 _SEVERITIES = {pb.FINDING_SEVERITY_PROBLEM: "problem", pb.FINDING_SEVERITY_NOTE: "note"}
 
 
-def diagnose(client: Client, reference: str, *, as_json: bool) -> bool:
-    """Prints the findings; returns whether there are no problems. Raises CliError."""
+def diagnose(client: Client, reference: str, *, as_json: bool, known_down: Collection[str] = ()) -> bool:
+    """Prints the findings; returns whether there are no problems. Raises CliError.
+
+    Findings about the nodes with the ids `known_down` are only notes.
+    """
     reports, diagnosis = _collect(client, reference)
+    for finding in diagnosis.findings:
+        if finding.node_id in known_down:
+            finding.severity = pb.FINDING_SEVERITY_NOTE
     hosts = hostnames(client)
     names = {network.id: network.spec.name for network in client.find(pb.Network)}
     problems = sum(each.severity == pb.FINDING_SEVERITY_PROBLEM for each in diagnosis.findings)

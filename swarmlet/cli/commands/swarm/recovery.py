@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from copy import deepcopy
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
@@ -31,6 +30,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision import enroll
 from swarmlet.cli.provision.host import Host, Refused
 from swarmlet.cli.provision.repository import Repository
+from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 
 _MOVE_TIMEOUT_SECONDS = 120.0
@@ -138,8 +138,9 @@ def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, 
         plan = planned[host.hostname]
         if host is not hosts[0]:
             role = "manager" if plan.spec.role == pb.NODE_ROLE_MANAGER else ""
-            request = deepcopy(settings.join)
-            enroll.add_nodes(options, [host], request, role=role, kernel_settings=settings.kernel_settings)
+            enroll.add_nodes(
+                options, [host], settings.join, role=role, kernel_settings=settings.kernel_settings
+            )
 
         def label(node: pb.Node, plan: pb.RecoveryHost = plan) -> None:
             node.spec.labels.update({**plan.spec.labels, **node.spec.labels})
@@ -165,7 +166,7 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
         except NotFound:
             warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
     # A replacement of an interrupted run may still be under way.
-    enroll.wait_until(
+    wait_until(
         lambda: "a volume is still being moved" * any(map(is_moving, _lost_claims(client))),
         _MOVE_TIMEOUT_SECONDS,
     )
