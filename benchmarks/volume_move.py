@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -75,14 +76,17 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         large = await new_volume(lab, SOURCE, "large")
         await shell(lab, SOURCE, f"head -c {options.bytes} /dev/urandom | split -b 16M - {large}/; sync")
         growth: list[int] = []
-        times = [
-            (await piped_seconds(lab, large), await moved_seconds(lab, "large", growth))
-            for _ in range(options.rounds)
-        ]
-        piped, moved = map(statistics.median, zip(*times, strict=True))
-        report.figure("tar | nc | tar", piped, unit="s")
-        report.figure("volume move", moved, unit="s")
-        report.figure("ratio", moved / piped, at_most=2)
+        piped, moved = [], []
+        for _ in range(options.rounds):
+            if shutil.which("nc.openbsd"):
+                piped.append(await piped_seconds(lab, large))
+            moved.append(await moved_seconds(lab, "large", growth))
+        report.spread("volume move", moved)
+        if piped:
+            report.spread("tar | nc | tar", piped)
+            report.figure("ratio", statistics.median(moved) / statistics.median(piped), at_most=2)
+        else:
+            report.rows.append(("tar | nc | tar", "not measured: install netcat-openbsd", "", ""))
         report.figure("largest growth of a daemon", max(growth) / MIB, unit="MiB", at_most=50)
         by_count = []
         for count in (options.files, 10 * options.files):

@@ -21,6 +21,9 @@ MESSAGE_OPTIONS = (
 )
 """For every server and channel: a list of 10,000 tasks is larger than gRPC's own limit of 4 MiB."""
 
+TRANSFER_CHUNK_BYTES = 960 << 10
+"""The data in one message of a volume or an image. With its envelope it fits a buffer of 1 MiB."""
+
 TOO_OLD = (
     "the daemon that has to answer runs an older version of Swarmlet, which cannot do this: upgrade it first"
 )

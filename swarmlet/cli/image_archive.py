@@ -19,10 +19,9 @@ from functools import partial
 from typing import IO, Any, Final
 
 from swarmlet.api import pb
+from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.cli.errors import CliError
 
-CHUNK_BYTES: Final = 448 << 10
-"""Below the size from which a daemon's allocator maps new pages for each message."""
 _OCI: Final = "application/vnd.oci.image"
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
@@ -143,7 +142,7 @@ def write_archive(name: str, variant: Variant, layers_present: int) -> Iterator[
         saved = layer.open()
         ratio = layer.size_bytes / max(1, saved.seek(0, 2))
         saved.seek(0)
-        while chunk := saved.read(CHUNK_BYTES):
+        while chunk := saved.read(TRANSFER_CHUNK_BYTES):
             yield (chunk if layer.is_gzip else encode(chunk)), len(chunk) * ratio
         yield encode(_padding(layer.size_bytes)), 0
     # Last, so that no engine takes an archive that was cut off for an image.

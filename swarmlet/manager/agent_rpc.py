@@ -20,8 +20,8 @@ from swarmlet.util.task_set import cancel
 
 RESPONSE_SECONDS = 20.0
 """How long an agent may take for its first answer, unless the caller gives it more time."""
-WAITING_MAX = 16
-"""Messages in each direction."""
+WAITING_MAX = 4
+"""Messages in each direction. One may have a megabyte."""
 REFUSAL_LENGTH_MAX = 1_000
 
 

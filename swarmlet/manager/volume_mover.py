@@ -147,9 +147,10 @@ class _Move:
         """Ends only by an error: the move is over when the target says so."""
         async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as responses:
             async for response in responses:
-                if response.data:
-                    self._copied_bytes += len(response.data)
-                    await inputs.put(pb.ExecInput(stdin=response.data))
+                # Once, since each access copies it.
+                if data := response.data:
+                    self._copied_bytes += len(data)
+                    await inputs.put(pb.ExecInput(stdin=data))
                 elif response.is_done:
                     self._state = pb.VOLUME_MOVE_STATE_VERIFYING
                     await inputs.put(pb.ExecInput(stdin_closed=True))

@@ -26,9 +26,9 @@ def tune_allocator() -> None:
     # By default each thread has a heap of its own, for threads that allocate at once. Python's hardly do.
     _libc.mallopt(_M_ARENA_MAX, 1)
     # By default these grow with the largest block that was ever freed, such as a batch of nftables.
-    _libc.mallopt(_M_MMAP_THRESHOLD, 512 << 10)
-    # With less, a transfer spends a third of its time on returning its buffers to the kernel.
-    _libc.mallopt(_M_TRIM_THRESHOLD, 4 << 20)
+    # With less, a transfer spends a third of its time on getting its buffers from the kernel.
+    _libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+    _libc.mallopt(_M_TRIM_THRESHOLD, 16 << 20)
 
 
 async def trim_periodically(is_allowed: Callable[[], bool]) -> None:

@@ -23,14 +23,19 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
+from swarmlet.util.task_set import cancel
 
-CHUNK_BYTES = 512 << 10
 TRANSFERS_MAX = 8
-"""Each has one thread at a time."""
+"""Each has up to two threads at a time."""
+WRITEBACK_BYTES = 32 << 20
+"""After so much of an archive the disk begins to write, so that the last sync has little left to do."""
 
 _KEEP_ALL = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--xattrs-exclude=security.selinux")
 _END_OF_ARCHIVE = bytes(1024)
-_ZEROS = bytes(CHUNK_BYTES)
+_BLOCK_BYTES = 512 << 10
+"""Of the checksum, which nodes of different versions compare."""
+_ZEROS = bytes(_BLOCK_BYTES)
 _MESSAGE_BYTES_MAX = 600
 _LINE_BYTES_MAX = 64 << 10
 _FOREIGN_ATTRIBUTE = re.compile(
@@ -57,7 +62,7 @@ _REFUSALS = (
 """tar's messages, which often say what it would do instead, and the reason for the user."""
 
 T = TypeVar("T")
-_threads = ThreadPoolExecutor(TRANSFERS_MAX, "archive")
+_threads = ThreadPoolExecutor(2 * TRANSFERS_MAX, "archive")
 
 
 class ChangedWhileRead(FailedPrecondition):
@@ -70,7 +75,7 @@ async def pack(directory: Path) -> AsyncGenerator[bytes, None]:
     options = ("--create", "--sparse", "--format=posix", "--pax-option=delete=atime,delete=ctime", ".")
     async with _tar(directory, *options) as (tar, messages):
         assert tar.stdout is not None
-        while chunk := await _in_thread(tar.stdout.read, CHUNK_BYTES):
+        while chunk := await _in_thread(tar.stdout.read, TRANSFER_CHUNK_BYTES):
             yield chunk
         if status := await _in_thread(tar.wait):
             raise (ChangedWhileRead if status == 1 else FailedPrecondition)(_first_lines(messages))
@@ -81,7 +86,10 @@ async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> str:
 
     Raises InvalidArgument, FailedPrecondition.
     """
-    async with _tar(directory, "--extract", "--same-owner", "--same-permissions") as (tar, messages):
+    async with (
+        _tar(directory, "--extract", "--same-owner", "--same-permissions") as (tar, messages),
+        _writeback(directory) as wrote,
+    ):
         assert tar.stdin is not None
         tail = b""
         # It stops reading at the end of the archive, and at some errors.
@@ -89,6 +97,7 @@ async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> str:
             async for chunk in chunks:
                 tail = (tail + chunk[-len(_END_OF_ARCHIVE) :])[-len(_END_OF_ARCHIVE) :]
                 await _in_thread(tar.stdin.write, chunk)
+                wrote(len(chunk))
             await _in_thread(tar.stdin.close)
         status = await _in_thread(tar.wait)
         # Also what tar only warns of: an absolute path, an attribute that the disk cannot store.
@@ -166,6 +175,31 @@ async def sync(directory: Path) -> None:
 
 
 @asynccontextmanager
+async def _writeback(directory: Path) -> AsyncIterator[Callable[[int], None]]:
+    """Syncs in the background, as the yielded function is told of written bytes. Raises like `sync`.
+
+    No error is dropped: the kernel reports a failed write to one sync only.
+    """
+    syncing: asyncio.Task[None] | None = None
+    unsynced_bytes = 0
+
+    def wrote(count: int) -> None:
+        nonlocal syncing, unsynced_bytes
+        unsynced_bytes += count
+        if unsynced_bytes >= WRITEBACK_BYTES and (syncing is None or syncing.done()):
+            if syncing is not None:
+                syncing.result()
+            syncing, unsynced_bytes = asyncio.create_task(sync(directory)), 0
+
+    try:
+        yield wrote
+        if syncing is not None:
+            await syncing
+    finally:
+        await cancel(syncing)
+
+
+@asynccontextmanager
 async def _tar(
     directory: Path, mode: str, *options: str
 ) -> AsyncIterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
@@ -197,7 +231,7 @@ async def _tar(
         assert pipe is not None
         try:
             with suppress(PermissionError):
-                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 2 * CHUNK_BYTES)
+                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, TRANSFER_CHUNK_BYTES)
             yield tar, messages
         finally:
             tar.kill()
@@ -260,13 +294,15 @@ def _content_checksum(path: str, size_bytes: int) -> int:
     crc = offset = 0
     try:
         while offset < size_bytes:
-            block = os.pread(descriptor, min(CHUNK_BYTES, size_bytes - offset), offset)
+            block = os.pread(descriptor, min(_BLOCK_BYTES, size_bytes - offset), offset)
             if not _ZEROS.startswith(block):
                 crc = zlib.crc32(block, zlib.crc32(offset.to_bytes(8), crc))
-                offset += CHUNK_BYTES
+                offset += _BLOCK_BYTES
                 continue
             try:
-                offset = os.lseek(descriptor, offset + CHUNK_BYTES, os.SEEK_DATA) // CHUNK_BYTES * CHUNK_BYTES
+                offset = (
+                    os.lseek(descriptor, offset + _BLOCK_BYTES, os.SEEK_DATA) // _BLOCK_BYTES * _BLOCK_BYTES
+                )
             except OSError as error:
                 if error.errno != errno.ENXIO:
                     raise

@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.runtime import archives
 
 GIB = 1 << 30
@@ -139,3 +139,18 @@ async def test_attributes_of_macos_are_skipped_with_a_warning(original, copy):
 
     assert "com.apple.provenance" in await archives.unpack(chunks(), copy)
     assert os.getxattr(copy / "photo49", "user.note") == b"kept"
+
+
+async def test_a_write_that_fails_while_the_archive_still_comes_is_reported(tmp_path, monkeypatch):
+    source, target, programs = (tmp_path / name for name in ("source", "target", "programs"))
+    for directory in (source, target, programs):
+        directory.mkdir()
+    (source / "large").write_bytes(os.urandom(3 << 20))
+    # As the kernel does, it reports the error once.
+    (programs / "sync").write_text('#!/bin/sh\nrm "$0"; echo "Input/output error" >&2; exit 1\n')
+    (programs / "sync").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
+    monkeypatch.setattr(archives, "WRITEBACK_BYTES", 1 << 20)
+
+    with pytest.raises(FailedPrecondition, match="Input/output error"):
+        await archives.unpack(archives.pack(source), target)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.cli import pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from swarmlet.cli.client import Client
     from swarmlet.cli.output.screen import Display
 
-_CHUNK_BYTES = 512 << 10
 _GZIP_MAGIC = b"\x1f\x8b"
 
 replica_flag = click.option(
@@ -88,7 +88,7 @@ def import_archive(
         is_ready.wait()
         try:
             archive = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(_GZIP_MAGIC) else file
-            while chunk := archive.read(_CHUNK_BYTES):
+            while chunk := archive.read(TRANSFER_CHUNK_BYTES):
                 yield pb.ImportVolumeRequest(data=chunk)
         except (OSError, EOFError, zlib.error) as error:
             errors.append(f"cannot read {source}: {error}")

@@ -19,6 +19,7 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.registry import credentials
 from swarmlet.runtime.base import LogRecord
 from swarmlet.runtime.docker.api.client import Client, pull_image, raise_for_message
@@ -48,7 +49,6 @@ LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
 _REASON_BYTES_MAX = 4096
-_CHUNK_BYTES = 256 << 10
 
 Json = Mapping[str, Any]
 P = ParamSpec("P")
@@ -158,8 +158,12 @@ class Engine:
     async def save(self, image: str) -> AsyncGenerator[bytes, None]:
         """Yields the image's archive, as `docker save` writes it."""
         async with self._stream("/images/get", {"names": image}) as response:
-            async for chunk in response.content.iter_chunked(_CHUNK_BYTES):
-                yield chunk
+            try:
+                while True:
+                    # In full messages, of which each costs three daemons some time.
+                    yield await response.content.readexactly(TRANSFER_CHUNK_BYTES)
+            except asyncio.IncompleteReadError as end:
+                yield end.partial
 
     async def load(self, archive: AsyncIterator[bytes]) -> list[str]:
         """Loads an archive of images, and returns the lines of the engine's output."""
