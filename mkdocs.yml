@@ -25,7 +25,9 @@ validation:
   anchors: warn
 nav:
   - Overview: index.md
+  - contents.md
   - Tutorial:
+      - tutorial/tour.md
       - tutorial/first-steps.md
       - tutorial/vagrant.md
   - How-to:
@@ -33,30 +35,50 @@ nav:
           - how-to/compose.md
           - how-to/stacks.md
           - how-to/ci.md
-          - how-to/deployments.md
+          - how-to/images.md
           - how-to/secrets.md
-          - how-to/placement.md
           - how-to/jobs.md
-      - Network:
+          - how-to/placement.md
+      - Update:
+          - how-to/health-checks.md
+          - how-to/deployments.md
+      - Connect:
           - how-to/routes.md
-      - Data:
+          - how-to/certificates.md
+          - how-to/proxy.md
+          - how-to/networks.md
+          - how-to/tunnel.md
+      - Keep data:
           - how-to/volumes.md
           - how-to/backups.md
+          - how-to/restore.md
       - Servers:
           - how-to/remote.md
+          - how-to/servers.md
+          - how-to/install.md
           - how-to/ansible.md
           - how-to/upgrades.md
-          - how-to/operations.md
+          - how-to/managers.md
+          - how-to/recovery.md
       - Watch:
+          - how-to/troubleshooting.md
           - how-to/dashboard.md
+          - how-to/logs.md
+          - how-to/monitoring.md
       - From Docker Swarm:
           - how-to/migrate.md
           - how-to/clients.md
   - Reference:
-      - reference/containers.md
-      - reference/restarts.md
+      - reference/services.md
+      - reference/compose.md
+      - reference/routes.md
       - reference/network.md
+      - reference/volumes.md
+      - reference/nodes.md
+      - reference/events.md
       - reference/metrics.md
+      - reference/ports.md
+      - reference/limits.md
       - reference/compared.md
       - reference/parity.md
       - measured.md

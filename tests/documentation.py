@@ -33,7 +33,7 @@ PAGES = sorted(
         ROOT / "vagrant" / "README.md",
     ]
 )
-ON_HOSTS = (ROOT / "docs" / "explanation" / "packets.md", ROOT / "docs" / "reference" / "network.md")
+ON_HOSTS = (ROOT / "docs" / "explanation" / "packets.md", ROOT / "docs" / "how-to" / "networks.md")
 """Pages whose commands need hosts with engines, and show what is in their kernels, in the test's order."""
 
 _REMARK = re.compile(r"<!-- (not run|run first):\s+(.+?)\s*-->", re.DOTALL)

@@ -1,4 +1,4 @@
-"""docs/how-to/backups.md: a shop is backed up under load, loses all servers, and one command restores it.
+"""docs/how-to/restore.md: a shop is backed up under load, loses all servers, and one command restores it.
 
 The new servers have other names and addresses. The tests run in order.
 """

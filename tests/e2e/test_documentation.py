@@ -21,8 +21,8 @@ from tests.e2e.conftest import Commands, Daemons
 pytestmark = pytest.mark.timeout(240)
 
 TIMEOUT_SECONDS = 200.0
-README = ROOT / "README.md"
-FIRST_STEPS = ROOT / "docs" / "tutorial" / "first-steps.md"
+TOUR = ROOT / "docs" / "tutorial" / "tour.md"
+INSTALL = ROOT / "docs" / "how-to" / "install.md"
 FIRST_HOST = "192.0.2.11"
 """What that page calls the first host's address."""
 KINDS = ("Service", "Secret", "Config", "Network")
@@ -70,7 +70,7 @@ def read(script: str, directory: Path, environment: dict[str, str]) -> None:
 RUN_IN_SHARED_LAB = [
     page
     for page in PAGES
-    if page not in (README, *ON_HOSTS) and any(b.commands and not b.not_run for b in blocks(page))
+    if page not in (TOUR, *ON_HOSTS) and any(b.commands and not b.not_run for b in blocks(page))
 ]
 
 
@@ -108,14 +108,14 @@ def test_commands_of_a_page_work(page: Path, tidy: Commands, tmp_path: Path) -> 
 def test_the_tour_works(short_tmp: Path) -> None:
     lab = short_tmp / "lab"
     try:
-        read(script_of(README), short_tmp, {"SWARMLET_LAB_DIR": str(lab)})
+        read(script_of(TOUR), short_tmp, {"SWARMLET_LAB_DIR": str(lab)})
         assert cluster.traces(lab) == []
     finally:
         cluster.clear(lab)
 
 
-def test_first_steps_make_three_daemons_a_swarm(daemons: Daemons, tmp_path: Path) -> None:
-    *_, init, join = (block for block in blocks(FIRST_STEPS) if "swarmlet swarm " in block.commands)
+def test_the_steps_by_hand_make_three_daemons_a_swarm(daemons: Daemons, tmp_path: Path) -> None:
+    *_, init, join = (block for block in blocks(INSTALL) if "swarmlet swarm " in block.commands)
     first, *others = daemons.nodes
 
     for name, block in ((first, init), *((name, join) for name in others)):

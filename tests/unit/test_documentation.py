@@ -27,8 +27,8 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
                 pytest.fail(f"{block}: swarmlet {' '.join(words)}: {error}")
 
 
-def test_architecture_names_files_that_there_are() -> None:
-    text = (ROOT / "docs" / "architecture.md").read_text()
+def test_architecture_and_limits_name_files_that_there_are() -> None:
+    text = "".join((ROOT / "docs" / page).read_text() for page in ("architecture.md", "reference/limits.md"))
     named = set(re.findall(r"`([a-z_]+/[\w./]+)`", text))
     for line in text.splitlines():
         # A name without a directory is beside the file before it.
