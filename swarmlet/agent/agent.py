@@ -74,6 +74,7 @@ class Agent:
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_nodes: Probe | None = None,
+        is_reboot_required: Callable[[], bool] = lambda: False,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
@@ -98,6 +99,7 @@ class Agent:
         self._tls_info = tls_info
         self._guests = standalone_containers
         self._describe_network = describe_network
+        self._is_reboot_required = is_reboot_required
         self._reporter = Reporter()
         self._worker = Worker(
             runtime=runtime,
@@ -449,6 +451,7 @@ class Agent:
             del description.guests[:]
             description.guests.extend(await self._guests())
         self._describe_network(description)
+        description.reboot_required = self._is_reboot_required()
         description.swarmlet_version = __version__
         description.feature_level = FEATURE_LEVEL
         if self._departure is not None:

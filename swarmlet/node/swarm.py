@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -135,6 +136,7 @@ class SwarmNode:
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
             probe_nodes=self.network.silent_nodes,
+            is_reboot_required=Path("/run/reboot-required").exists,
             now=now,
             rng=rng,
         )

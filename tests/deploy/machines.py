@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -102,6 +105,30 @@ class Machines:
         """Powers it off and erases its disk: its next boot is that of a new server."""
         self.power_off([name])
         shutil.rmtree(self.directory / name)
+
+    @contextmanager
+    def rebooting(self) -> Iterator[list[str]]:
+        """Meanwhile starts machines again that reboot, as firmware does; yields their names, in order.
+
+        A reboot in a pid namespace only ends its first process, which the kernel reports as SIGHUP.
+        """
+        rebooted: list[str] = []
+        is_done = threading.Event()
+
+        def watch() -> None:
+            while not is_done.wait(0.1):
+                for name, process in list(self._running.items()):
+                    if process.poll() == -signal.SIGHUP:
+                        rebooted.append(name)
+                        self._start(name)
+
+        with ThreadPoolExecutor() as threads:
+            watching = threads.submit(watch)
+            try:
+                yield rebooted
+            finally:
+                is_done.set()
+                watching.result()
 
     def power_off(self, names: Sequence[str]) -> None:
         """As a power failure does."""

@@ -1296,10 +1296,13 @@ class NodeDescription(_message.Message):
     LEASE_REQUESTS_FIELD_NUMBER: _builtins.int
     RELEASED_ADDRESSES_FIELD_NUMBER: _builtins.int
     PUSHED_IMAGES_FIELD_NUMBER: _builtins.int
+    REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
     """The highest feature level that this version knows."""
+    reboot_required: _builtins.bool
+    """The host has /run/reboot-required, as Debian and Ubuntu have after an update of the kernel."""
     @_builtins.property
     def platform(self) -> _specs_pb2.Platform: ...
     @_builtins.property
@@ -1348,10 +1351,11 @@ class NodeDescription(_message.Message):
         lease_requests: _abc.Iterable[Global___AddressLease] | None = ...,
         released_addresses: _abc.Iterable[Global___AddressLease] | None = ...,
         pushed_images: _abc.Iterable[_builtins.str] | None = ...,
+        reboot_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "pushed_images", b"pushed_images", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

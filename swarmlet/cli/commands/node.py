@@ -38,6 +38,7 @@ _SHOWN = ("marked", "Hostname", "Status", "Availability", "ManagerStatus", "Engi
 _complete = names("nodes")
 _ELSEWHERE = {
     "add": Lazy("swarmlet.cli.commands.node_install", "add", "Install Swarmlet on hosts, and join them"),
+    "reboot": Lazy("swarmlet.cli.commands.node_install", "reboot", "Reboot hosts, one at a time"),
     "upgrade": Lazy("swarmlet.cli.commands.node_install", "upgrade", "Upgrade nodes to this version"),
 }
 
@@ -88,6 +89,10 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             echo(f"{found.description.hostname} is {state}: {found.status.message}", err=True)
         elif departure := describe_departure(found):
             echo(f"{found.description.hostname} is {departure}", err=True)
+    if names := sorted(
+        (n.description.hostname for n in nodes if n.description.reboot_required), key=natural_key
+    ):
+        echo(f'Hosts ask for a reboot: run "swarmlet node reboot {" ".join(names)}"', err=True)
 
 
 def _manager_status(found: pb.Node) -> str:

@@ -96,3 +96,28 @@ def upgrade(
     from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
 
     upgrade_nodes(options, args, Settings(not no_drain, force, wait_timeout / 1e9))
+
+
+@click.command("reboot", cls=Command, usage="[OPTIONS] [NODE|USER@HOST...]", completes=names("nodes"))
+@BoolFlag.option("-a", "--all", "is_all", help="Reboot all nodes")
+@BoolFlag.option("-f", "--force", help="Also if a service would start elsewhere without its volume")
+@click.option(
+    "--wait-timeout",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    default="10m",
+    help="How long to wait for a node or its tasks (default 10m0s)",
+)
+@click.pass_obj
+def reboot(
+    options: GlobalOptions, args: tuple[str, ...], is_all: bool, force: bool, wait_timeout: int
+) -> None:
+    """Reboot the hosts of nodes through ssh, one at a time
+
+    Workers go first, the leader last. Tasks move to other nodes; pinned services are named first, and wait
+    for their node. It stops if a node stays away. If it is interrupted, run it again.
+    """
+    from swarmlet.cli.provision.reboot import reboot_nodes
+
+    if bool(args) == is_all:
+        raise CliError("name the nodes to reboot, or use --all" + ", but not both" * is_all)
+    reboot_nodes(options, args, force=force, timeout_seconds=wait_timeout / 1e9)

@@ -63,6 +63,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "node ls": "--filter role=manager",
     "node promote": "node2 node3",
     "node ps": "--filter desired-state=running node2",
+    "node reboot": "--all",
     "node rm": "--force node3",
     "node update": "--availability drain node2",
     "node upgrade": "",

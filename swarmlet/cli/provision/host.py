@@ -175,6 +175,16 @@ class Host:
         """Pulls the image unless the engine has it. Raises CliError."""
         self._run("pull", image)
 
+    def boot_id(self) -> str:
+        """Returns a word that changes with every boot of the host. Raises CliError."""
+        if boot := self._run("boot").get("boot"):
+            return boot
+        raise CliError("it does not report its boot")
+
+    def reboot(self, boot_id: str) -> None:
+        """Begins an orderly reboot, unless that boot is over or about to end. Raises CliError."""
+        self._run("end_boot", boot_id)
+
     def _unpack(self, tags: Sequence[str]) -> None:
         """Takes the dependencies from this computer if they all fit the host, else from the host's index.
 

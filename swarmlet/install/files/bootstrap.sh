@@ -134,6 +134,20 @@ activate() {
   case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
 }
 
+# A host that is a container has the boot id of another's kernel, but a first process of its own.
+boot_id() { echo "$(cat /proc/sys/kernel/random/boot_id)-$(sed 's/.*) //' /proc/1/stat | cut -d' ' -f20)"; }
+boot() { report boot "$(boot_id)"; }
+
+# BOOT: reboots, unless that has happened or begun.
+end_boot() {
+  [ "$(boot_id)" = "$1" ] || return 0
+  if [ ! -d /run/systemd/system ]; then
+    shutdown -r now
+  elif [ "$(systemctl is-system-running)" != stopping ]; then
+    systemctl reboot
+  fi
+}
+
 # IMAGE
 pull() {
   docker image inspect "$1" >/dev/null 2>&1 || quietly docker pull "$1"

@@ -40,3 +40,6 @@ swarmlet_packages: [iproute2, iptables, nftables, python3-venv]
 # Upgrades: whether a node's tasks move away first, and how long to wait for each thing to happen.
 swarmlet_drain: true
 swarmlet_patience_seconds: 300
+
+# Whether upgrade.yml may replace a newer release.
+swarmlet_allow_downgrade: false

@@ -1,5 +1,5 @@
 ---
-# Puts nodes that `upgrade` has to do in the groups swarmlet_turn_worker, _manager and _leader.
+# Puts the nodes that `upgrade` has to do in the group swarmlet_due, in their order.
 - name: Ask the daemon what it is
   ansible.builtin.include_tasks: info.yml
 
@@ -8,16 +8,45 @@
     path: "{{ swarmlet_directory }}/current"
   register: swarmlet_current
 
-- name: Read what the swarm knows of the node
-  ansible.builtin.include_tasks: inspect.yml
-
-- name: Sort the nodes
-  ansible.builtin.group_by:
-    key: "swarmlet_turn_{{ swarmlet_turn }}"
-  vars:
-    swarmlet_turn: "{{ 'leader' if swarmlet_leads else 'manager' if swarmlet_node.Swarm.ControlAvailable else 'worker' }}"
-    swarmlet_leads: "{{ swarmlet_node.Swarm.Leader | default('') == swarmlet_node.Swarm.NodeID }}"
+# pip takes 0.3.0+1.gabcdef0 for 0.3.0. In a dry run, only the name is there.
+- name: Ask the new release for its version
+  ansible.builtin.command:
+    argv: ["{{ swarmlet_directory }}/releases/{{ swarmlet_release }}/bin/swarmlet", --version]
+  register: swarmlet_new
   changed_when: false
-  when: >-
-    swarmlet_current.stat.lnk_source | basename != swarmlet_release
-    or swarmlet_upgrade_label in swarmlet_known.Spec.Labels | default({}, true)
+  failed_when: not ansible_check_mode and swarmlet_new.rc != 0
+  check_mode: false
+
+- name: Describe the upgrade of this node
+  ansible.builtin.set_fact:
+    swarmlet_turn:
+      name: "{{ inventory_hostname }}"
+      node: "{{ swarmlet_node.Swarm.NodeID }}"
+      version: "{{ (swarmlet_new.stdout | default('', true) or swarmlet_release.split('-')[0]).split()[-1] }}"
+      is_current: "{{ swarmlet_current.stat.lnk_source | basename == swarmlet_release }}"
+      may_downgrade: "{{ swarmlet_allow_downgrade | bool }}"
+
+- name: Plan once for all hosts
+  run_once: true
+  block:
+    - name: Pack the code of node upgrade
+      ansible.builtin.command:
+        argv: ["{{ ansible_playbook_python }}", "{{ role_path }}/files/pack_steps.py", "{{ swarmlet_steps }}"]
+      delegate_to: localhost
+      become: false
+      vars:
+        ansible_python_interpreter: "{{ ansible_playbook_python }}"
+      changed_when: false
+      check_mode: false
+
+    - name: Refuse a downgrade, and put the nodes in order
+      ansible.builtin.import_tasks: step.yml
+      vars:
+        swarmlet_step: [plan, "{{ ansible_play_hosts | map('extract', hostvars, 'swarmlet_turn') | list | to_json | b64encode }}"]
+
+    - name: Group the nodes that are due
+      ansible.builtin.add_host:
+        name: "{{ item }}"
+        groups: swarmlet_due
+      loop: "{{ swarmlet_step_result.stdout_lines | last | from_json }}"
+      changed_when: false

@@ -1,0 +1,166 @@
+"""Reboots the hosts of nodes through ssh, one at a time.
+
+Nodes are not drained: a daemon moves its tasks away when its host shuts down, and so a node and its pinned
+services come back also if this command is interrupted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.taskstate import is_running
+from swarmlet.api.volumes import describe_volumes, volume_keys, written_names
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.provision.destinations import HostFinder
+from swarmlet.cli.provision.enroll import why_not_ready
+from swarmlet.cli.provision.host import Host
+from swarmlet.cli.provision.rolling import RollingRestart, is_begun
+from swarmlet.cli.provision.upgrade import announces_restarts
+from swarmlet.cli.remote.session import SshFailed
+from swarmlet.store.volumes import ignores_claims
+
+_REBOOT_LABEL = "swarmlet.reboot"
+"""From a node's turn to the end of the run: the time, and the id of the boot that is to end."""
+_RESUME_SECONDS = 24 * 3600
+"""Older labels are from a run that was given up, and do not count."""
+
+
+def reboot_nodes(
+    options: GlobalOptions, names: Sequence[str], *, force: bool, timeout_seconds: float
+) -> None:
+    """`names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError."""
+    restart = RollingRestart(options, timeout_seconds)
+    client = restart.client
+    hosts = _find_hosts(restart, options, names)
+    nodes = {node.id: node for node in client.find(pb.Node)}
+    due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id])}
+    _refuse_old_versions(nodes, due)
+    notices, risks = _service_effects(client, nodes, due)
+    fail_with([] if force else [f"{risk}, or use --force" for risk in risks])
+    for node_id, host in hosts.items():
+        if node_id not in due:
+            host.say("was rebooted by the run that was interrupted")
+    for line in [*notices, *_manager_notices(client, nodes, due)]:
+        click.echo(line, err=True)
+    for node in restart.in_order(due):
+        host = hosts[node.id]
+        restart.begin(node, host)
+        _reboot(restart, node, host)
+        restart.finish(node.id, host)
+        click.echo(f"{node.description.hostname} was rebooted.")
+    for node_id in hosts:
+        restart.label(node_id, _REBOOT_LABEL, None)
+
+
+def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence[str]) -> dict[str, Host]:
+    """Returns the checked hosts, after waiting for one that an interrupted run is rebooting."""
+
+    def why_not_back() -> str:
+        rebooting = (node for node in restart.client.find(pb.Node) if _old_boot(node) and is_begun(node))
+        return ", ".join(filter(None, map(why_not_ready, rebooting)))
+
+    while True:
+        if reason := why_not_back():
+            click.echo(f"Waiting for the reboot that an earlier run began: {reason}", err=True)
+            try:
+                restart.wait_until(why_not_back)
+            except CliError as error:
+                raise CliError(
+                    f"{error}\nTo go on without it: swarmlet node update --label-rm {_REBOOT_LABEL} NODE"
+                ) from None
+        try:
+            return HostFinder(restart.client, options, "node reboot").find(names, lambda _: True)
+        except CliError:
+            # Its shutdown may have begun only now.
+            if not why_not_back():
+                raise
+
+
+def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
+    """Returns when the host has booted again. Raises StepFailed."""
+    with host.step("reboot"):
+        boot = _old_boot(node)
+        if not boot:
+            boot = host.boot_id()
+            restart.label(node.id, _REBOOT_LABEL, f"{time.time():.0f} {boot}")
+        # The shutdown may close the connection before the answer.
+        with contextlib.suppress(SshFailed):
+            host.reboot(boot)
+    host.say("rebooting")
+    with host.step("wait until the host is back"):
+        restart.wait_until(lambda: "it has not shut down" if host.boot_id() == boot else "")
+
+
+def _old_boot(node: pb.Node) -> str:
+    """Returns the boot that an unfinished run has set out to end, if any."""
+    since, _, boot = node.spec.labels.get(_REBOOT_LABEL, "").partition(" ")
+    return boot if since.isdecimal() and time.time() - int(since) < _RESUME_SECONDS else ""
+
+
+def _is_done(node: pb.Node) -> bool:
+    return bool(_old_boot(node)) and not is_begun(node)
+
+
+def _refuse_old_versions(nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> None:
+    """Raises CliError for version 0.1, to which a reboot is a crash."""
+    fail_with(
+        [
+            f'{node.description.hostname} has version 0.1: first run "swarmlet node upgrade"'
+            for node in nodes.values()
+            if (node.id in due or node.manager_status.leader) and not announces_restarts(node)
+        ]
+    )
+
+
+def _service_effects(
+    client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]
+) -> tuple[list[str], list[str]]:
+    """Returns lines about the services that wait for their node, and about those that would lose data."""
+    placements = {each.id: each.spec.task_template.placement for each in client.find(pb.Service)}
+    claimed = {each.claim.id for each in client.find(pb.Volume) if not each.claim.spec.released}
+    waiting, risks = defaultdict(set), set()
+    for task in client.find(pb.Task):
+        if task.node_id not in due or not _is_replica(task) or task.service_id not in placements:
+            continue
+        name, placement = nodes[task.node_id].description.hostname, placements[task.service_id]
+        keys = [] if ignores_claims(placement) else volume_keys(task, placement)
+        others = (node for node in nodes.values() if node.id != task.node_id)
+        may_move = any(node_matches(placement.constraints, node) for node in others)
+        if not may_move or any(placement.sticky_volumes or key.claim_id in claimed for key in keys):
+            waiting[name].add(task.service_name)
+        elif keys and (volumes := written_names(task)):
+            risks.add(
+                f"{task.service_name} would start on another node, without its {describe_volumes(volumes)} "
+                f'on {name}: first run "swarmlet service update --pin-volumes {task.service_name}"'
+            )
+    notices = [
+        f"Pinned to {name}, and stopped until it is back: {', '.join(sorted(services))}"
+        for name, services in sorted(waiting.items())
+    ]
+    return notices, sorted(risks)
+
+
+def _is_replica(task: pb.Task) -> bool:
+    """Whether it runs, and is replaced when it stops."""
+    return is_running(task) and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
+
+
+def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:
+    managers = [node.id for node in nodes.values() if node.HasField("manager_status")]
+    rebooted = [node_id for node_id in managers if node_id in due]
+    if rebooted and len(managers) < 3:
+        yield "With fewer than three managers, nothing can be changed while one of them is away."
+    if client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
+        for host in map(due.__getitem__, rebooted):
+            yield f'{host} comes back locked: then run "swarmlet -H {host.destination.url} swarm unlock".'
+    if client.remote is None and client.get(pb.Node, "self").id in due:
+        yield "This command ends when this host reboots: run it again afterwards."

@@ -1,0 +1,189 @@
+"""Restarts nodes one at a time: the order and the safeguards of `node upgrade`, `node reboot` and Ansible.
+
+All progress is in labels of the nodes, so an interrupted run can be repeated, also from another computer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word, word_of
+from swarmlet.api.routes.router import is_router
+from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.cli.errors import CliError, NotFound
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.provision.enroll import wait_until, why_not_ready
+
+_BEGUN_LABEL = "swarmlet.restart"
+"""On a node during its turn: the ids of the services that lacked tasks before, separated by commas."""
+_DRAINED_LABEL = "swarmlet.upgrade"
+"""On a node that was drained for its turn: the availability that it had."""
+_ELECTION_TIMEOUT_SECONDS = 90.0
+
+
+class Progress(Protocol):
+    """Where the steps of one node are reported. A `Host` is one."""
+
+    def say(self, text: str) -> None: ...
+
+    def step(self, what: str) -> AbstractContextManager[None]: ...
+
+
+class RollingRestart:
+    """For each node of `in_order`, the caller calls `begin`, restarts it, and calls `finish`."""
+
+    def __init__(self, options: GlobalOptions, timeout_seconds: float) -> None:
+        """The timeout is for each wait. Raises CliError."""
+        # A swarm without a leader is reported in the usual time.
+        options.connect().get(pb.Cluster)
+        # Managers restart, and the connection goes to one of them.
+        seconds = max(options.timeout_seconds, _ELECTION_TIMEOUT_SECONDS)
+        self.client = options._replace(timeout_seconds=seconds, is_patient=True).connect()
+        self._timeout_seconds = timeout_seconds
+
+    def in_order(self, node_ids: Iterable[str]) -> Iterator[pb.Node]:
+        """Yields a node that was interrupted, then workers, managers, and whichever is the leader by then."""
+        left = set(node_ids)
+        while nodes := [node for node in self.client.find(pb.Node) if node.id in left]:
+            node = min(nodes, key=_rank)
+            left.remove(node.id)
+            yield node
+
+    def begin(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
+        with progress.step("wait for the other managers"):
+            self.wait_until(lambda: self._why_not_restart(node))
+            lacking = self._lacking_tasks()
+            if _BEGUN_LABEL not in node.spec.labels:
+                if lacking:
+                    progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
+                self.label(node.id, _BEGUN_LABEL, ",".join(lacking))
+
+    def drain(self, node: pb.Node, progress: Progress) -> None:
+        """Moves the node's tasks away, unless that would interrupt a service. Raises CliError."""
+
+        def why_not_empty() -> str:
+            tasks = self.client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
+            count = sum(is_occupying(task) and not is_router(task) for task in tasks)
+            return f"{count} of its tasks have not ended" if count else ""
+
+        if names := self._only_on(node):
+            progress.say(f"not draining, as no other node runs {', '.join(names)}")
+        elif self._has_others(node):
+            progress.say("draining")
+            with progress.step("drain the node"):
+                self.client.update(pb.Node, node.id, _drain)
+                self.wait_until(why_not_empty)
+
+    def finish(self, node_id: str, progress: Progress, version: str = "") -> None:
+        """Waits for the node, with this version if one is given, and for the services. Raises CliError."""
+
+        def why_not_back() -> str:
+            found = self.client.get(pb.Node, node_id)
+            is_new = version in ("", found.description.swarmlet_version)
+            return why_not_ready(found) or ("" if is_new else "it does not report the new version")
+
+        def why_not_running() -> str:
+            lacking = {key: name for key, name in self._lacking_tasks().items() if key not in excused}
+            return f"tasks of {_listed(lacking)} are not running" if lacking else ""
+
+        with progress.step("wait until the node is back"):
+            self.wait_until(why_not_back)
+            labels = self.client.get(pb.Node, node_id).spec.labels
+            if _DRAINED_LABEL in labels:
+                self.client.update(pb.Node, node_id, _restore_availability)
+        excused = labels.get(_BEGUN_LABEL, "").split(",")
+        with progress.step("wait for the services"):
+            try:
+                self.wait_until(why_not_running)
+            except CliError:
+                # Else a service that stays broken would stop every later run too.
+                self.label(node_id, _BEGUN_LABEL, None)
+                raise
+            self.label(node_id, _BEGUN_LABEL, None)
+
+    def label(self, node_id: str, key: str, value: str | None) -> None:
+        """Sets a label of the node; None removes it. Raises CliError."""
+
+        def edit(node: pb.Node) -> None:
+            if value is None:
+                node.spec.labels.pop(key, None)
+            else:
+                node.spec.labels[key] = value
+
+        self.client.update(pb.Node, node_id, edit)
+
+    def wait_until(self, why_not: Callable[[], str]) -> None:
+        """Waits until `why_not` returns nothing. Raises CliError with its last text or error.
+
+        Errors do not end the wait: the manager that is asked may be the one that restarts.
+        """
+
+        def attempt() -> str:
+            try:
+                return why_not()
+            except NotFound:
+                raise
+            except CliError as error:
+                return f"{error}\nIt is still so"
+
+        wait_until(attempt, self._timeout_seconds)
+
+    def _why_not_restart(self, node: pb.Node) -> str:
+        """A manager restarts only while all others are there."""
+        if not node.HasField("manager_status"):
+            return ""
+        managers = (each for each in self.client.find(pb.Node) if each.HasField("manager_status"))
+        return ", ".join(filter(None, (why_not_ready(each) for each in managers if each.id != node.id)))
+
+    def _lacking_tasks(self) -> dict[str, str]:
+        """Returns the names, by id, of the services with fewer running tasks than desired. No jobs."""
+        return {
+            service.id: service.spec.name
+            for service in self.client.find(pb.Service, status=True)
+            if service.spec.mode.WhichOneof("mode") not in ("replicated_job", "global_job")
+            and service.service_status.running_tasks < service.service_status.desired_tasks
+        }
+
+    def _only_on(self, node: pb.Node) -> list[str]:
+        """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
+        running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
+        elsewhere = {task.service_id for task in running if task.node_id != node.id}
+        return sorted({task.service_name for task in running if task.service_id not in elsewhere})
+
+    def _has_others(self, node: pb.Node) -> bool:
+        """Whether its tasks could go anywhere; if not, draining would only stop them."""
+        return any(
+            each.id != node.id
+            and each.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+            and each.status.state == pb.NODE_STATE_READY
+            for each in self.client.find(pb.Node)
+        )
+
+
+def is_begun(node: pb.Node) -> bool:
+    """Whether the node's turn has begun, and has not finished."""
+    return _BEGUN_LABEL in node.spec.labels or _DRAINED_LABEL in node.spec.labels
+
+
+def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:
+    is_manager = node.spec.role == pb.NODE_ROLE_MANAGER
+    return not is_begun(node), is_manager, node.manager_status.leader, node.description.hostname
+
+
+def _listed(names: dict[str, str]) -> str:
+    return ", ".join(sorted(names.values()))
+
+
+def _drain(node: pb.Node) -> None:
+    if _DRAINED_LABEL not in node.spec.labels:
+        node.spec.labels[_DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
+    node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+
+def _restore_availability(node: pb.Node) -> None:
+    before = node.spec.labels.pop(_DRAINED_LABEL, "")
+    node.spec.availability = by_word(pb.NodeAvailability).get(before, node.spec.availability)

@@ -1,0 +1,65 @@
+"""`node reboot --all` under load through a route, on machines with systemd."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.deploy.routed_site import IMAGE, NODES, STACK, routed_site
+from tests.deploy.site import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
+
+WITH_DATABASE = f"""{STACK}
+  db:
+    image: {IMAGE}
+    command: busybox sh -c 'echo start >>/data/starts; exec busybox sleep 9999'
+    stop_grace_period: 1s
+    volumes: ["data:/data"]
+    x-swarmlet: {{pin_volumes: true}}
+volumes:
+  data:
+"""
+
+
+def reboot_all(client, load, failures_by_turn, kill_at_reboot=0):
+    """Returns the output. Moves the failed requests of each node's turn into `failures_by_turn`."""
+    output = ""
+    with client.start("node reboot --all") as command:
+        for line in command.stdout:
+            print(line, end="", flush=True)  # noqa: T201 - shown if the test fails
+            output += line
+            if done := re.fullmatch(r"(\w+) was rebooted.\n", line):
+                failures_by_turn[done[1]] = [load.failures.pop(0) for _ in range(len(load.failures))]
+            if kill_at_reboot and output.count(": rebooting\n") == kill_at_reboot:
+                command.kill()
+    assert kill_at_reboot or command.returncode == 0, output
+    return output
+
+
+def test_all_hosts_reboot_once_despite_an_interruption_and_the_others_serve_meanwhile():
+    with routed_site(WITH_DATABASE) as site:
+        client, failures_by_turn = site.client, {}
+        place_of_db = "service ps --filter desired-state=running --format '{{.Node}}' shop_db"
+        home = client.swarmlet(place_of_db).strip()
+        roles = client.swarmlet("node ls --format '{{.Hostname}} {{.ManagerStatus}}'")
+        client.sh("node2", "touch /run/reboot-required")
+        until(lambda: '"swarmlet node reboot node2"' in client.swarmlet("node ls"), "node2 asks", pause=5)
+
+        with client.machines.rebooting() as rebooted, site.load(*NODES) as load:
+            first = reboot_all(client, load, failures_by_turn, kill_at_reboot=2)
+            second = reboot_all(client, load, failures_by_turn)
+        print(failures_by_turn)  # noqa: T201
+
+        assert first.startswith(f"Pinned to {home}, and stopped until it is back: shop_db\n")
+        assert f"{site.host(rebooted[0])}: was rebooted by the run that was interrupted" in second
+        assert sorted(rebooted) == list(NODES) and f"{rebooted[-1]} Leader" in roles
+        assert [each for turn in NODES for each in failures_by_turn[turn] if each[0] != turn] == []
+        assert load.failures == [] and min(load.served[name] for name in NODES) > 20
+        assert site.nodes() == [f"{name} Ready Active manager" for name in NODES]
+        assert client.swarmlet(place_of_db).strip() == home
+        assert client.swarmlet("service exec shop_db busybox cat /data/starts") == "start\n" * 2
+        assert "reboot" not in client.swarmlet("node ls")
+        labels = client.swarmlet(f"node inspect --format '{{{{len .Spec.Labels}}}}' {' '.join(NODES)}")
+        assert labels == "1\n" * 3
