@@ -47,7 +47,7 @@ class HostFinder:
     def host_of(self, node: pb.Node) -> Host:
         """Returns the checked host at the first of its destinations that works. Raises CliError."""
         failures = []
-        for host in hosts_from(self._destinations_of(node)):
+        for host in hosts_from(self.destinations_of(node)):
             try:
                 _check(host, [node.id])
                 return host
@@ -58,7 +58,7 @@ class HostFinder:
         )
         raise CliError("\n".join([*failures, advice]))
 
-    def _destinations_of(self, node: pb.Node) -> list[str]:
+    def destinations_of(self, node: pb.Node) -> list[str]:
         """Returns the likeliest first: a failed login may ask for a password, or get the user banned.
 
         The label has the login of whoever added the node, who may be somebody else.
@@ -74,10 +74,10 @@ class HostFinder:
             user == self._client.get(pb.Node, "self").spec.labels.get(SSH_LABEL, "").rpartition("@")[0]
         )
         labelled = [with_own_user, label] if is_anothers else [label, with_own_user]
-        return [each for each in (self._context.get(node.id), *labelled) if each]
+        return [each for each in (self.context_hosts.get(node.id), *labelled) if each]
 
     @functools.cached_property
-    def _context(self) -> dict[str, str]:
+    def context_hosts(self) -> dict[str, str]:
         """The hosts of the context that answer, by their nodes' ids."""
         found = {}
         for url in self._options.choose()[0].split(","):

@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.routes.router import is_router
 from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.enroll import wait_until, why_not_ready
@@ -56,7 +57,7 @@ class RollingRestart:
         """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
         with progress.step("wait for the other managers"):
             self.wait_until(lambda: self._why_not_restart(node))
-            lacking = self._lacking_tasks()
+            lacking = lacking_tasks(self.client)
             if _BEGUN_LABEL not in node.spec.labels:
                 if lacking:
                     progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
@@ -64,19 +65,13 @@ class RollingRestart:
 
     def drain(self, node: pb.Node, progress: Progress) -> None:
         """Moves the node's tasks away, unless that would interrupt a service. Raises CliError."""
-
-        def why_not_empty() -> str:
-            tasks = self.client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
-            count = sum(is_occupying(task) and not is_router(task) for task in tasks)
-            return f"{count} of its tasks have not ended" if count else ""
-
         if names := self._only_on(node):
             progress.say(f"not draining, as no other node runs {', '.join(names)}")
         elif self._has_others(node):
             progress.say("draining")
             with progress.step("drain the node"):
                 self.client.update(pb.Node, node.id, _drain)
-                self.wait_until(why_not_empty)
+                self.wait_until(lambda: why_not_empty(self.client, node.id))
 
     def finish(self, node_id: str, progress: Progress, version: str = "") -> None:
         """Waits for the node, with this version if one is given, and for the services. Raises CliError."""
@@ -87,7 +82,7 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def why_not_running() -> str:
-            lacking = {key: name for key, name in self._lacking_tasks().items() if key not in excused}
+            lacking = {key: name for key, name in lacking_tasks(self.client).items() if key not in excused}
             return f"tasks of {_listed(lacking)} are not running" if lacking else ""
 
         with progress.step("wait until the node is back"):
@@ -139,15 +134,6 @@ class RollingRestart:
         managers = (each for each in self.client.find(pb.Node) if each.HasField("manager_status"))
         return ", ".join(filter(None, (why_not_ready(each) for each in managers if each.id != node.id)))
 
-    def _lacking_tasks(self) -> dict[str, str]:
-        """Returns the names, by id, of the services with fewer running tasks than desired. No jobs."""
-        return {
-            service.id: service.spec.name
-            for service in self.client.find(pb.Service, status=True)
-            if service.spec.mode.WhichOneof("mode") not in ("replicated_job", "global_job")
-            and service.service_status.running_tasks < service.service_status.desired_tasks
-        }
-
     def _only_on(self, node: pb.Node) -> list[str]:
         """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
         running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
@@ -167,6 +153,23 @@ class RollingRestart:
 def is_begun(node: pb.Node) -> bool:
     """Whether the node's turn has begun, and has not finished."""
     return _BEGUN_LABEL in node.spec.labels or _DRAINED_LABEL in node.spec.labels
+
+
+def why_not_empty(client: Client, node_id: str) -> str:
+    """Returns nothing if all of the node's tasks but the router have ended."""
+    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
+    count = sum(is_occupying(task) and not is_router(task) for task in tasks)
+    return f"{count} of its tasks have not ended" if count else ""
+
+
+def lacking_tasks(client: Client) -> dict[str, str]:
+    """Returns the names, by id, of the services with fewer running tasks than desired. No jobs."""
+    return {
+        service.id: service.spec.name
+        for service in client.find(pb.Service, status=True)
+        if service.spec.mode.WhichOneof("mode") not in ("replicated_job", "global_job")
+        and service.service_status.running_tasks < service.service_status.desired_tasks
+    }
 
 
 def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:
