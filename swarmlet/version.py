@@ -1,6 +1,6 @@
 """The version of this build: the release, and for a build from git also its commit.
 
-`0.2.0+1160.g753d5de` is commit 753d5de, the 1,160th. pip orders such versions by that number.
+`0.2.0+1358.g927326a` is commit 927326a, the 1,358th. pip orders such versions by that number.
 """
 
 from __future__ import annotations

@@ -61,20 +61,26 @@ class HostFinder:
     def destinations_of(self, node: pb.Node) -> list[str]:
         """Returns the likeliest first: a failed login may ask for a password, or get the user banned.
 
-        The label has the login of whoever added the node, who may be somebody else.
+        The label has the login of whoever added the node, who may be somebody else, and perhaps a name that
+        only their ssh configuration knows.
         """
         label = node.spec.labels.get(SSH_LABEL, "")
         if self._client.remote is None:
             return [label or node.status.addr]
-        own_user = self._client.remote.user
+        own = self._client.remote
         user, _, place = label.rpartition("@")
-        with_own_user = f"{own_user}@{place or node.status.addr}".removeprefix("@")
-        # Then the manager that this user reaches was added by the same other user.
-        is_anothers = (
-            user == self._client.get(pb.Node, "self").spec.labels.get(SSH_LABEL, "").rpartition("@")[0]
-        )
-        labelled = [with_own_user, label] if is_anothers else [label, with_own_user]
-        return [each for each in (self.context_hosts.get(node.id), *labelled) if each]
+        at_address, at_place = (f"{own.user}@{each}".removeprefix("@") for each in (node.status.addr, place))
+        manager_label = self._client.get(pb.Node, "self").spec.labels.get(SSH_LABEL, "")
+        if not label:
+            found = [at_address]
+        elif manager_label == str(own):
+            found = [label]
+        elif manager_label.rpartition("@")[0] == user:
+            # This user has their own login where the other one's was the same as here.
+            found = [at_place, label, at_address]
+        else:
+            found = [label, at_place, at_address]
+        return [self.context_hosts[node.id], *found] if node.id in self.context_hosts else found
 
     @functools.cached_property
     def context_hosts(self) -> dict[str, str]:

@@ -24,7 +24,7 @@ SECOND_NS = 1_000_000_000
 
 @pytest.fixture
 def objects():
-    return list(nodes("0.2.0+2000.g927326a"))
+    return list(nodes("0.2.0+1358.g927326a"))
 
 
 @pytest.fixture
@@ -137,8 +137,8 @@ def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
 @pytest.mark.parametrize(
     ("own", "label", "logins"),
     [
-        ("bob@one", "root@worker:2222", ["bob@worker:2222", "root@worker:2222"]),
-        ("bob@one", "debian@worker", ["debian@worker", "bob@worker"]),
+        ("bob@one", "root@worker:2222", ["bob@worker:2222", "root@worker:2222", "bob@127.0.0.1"]),
+        ("bob@one", "debian@worker", ["debian@worker", "bob@worker", "bob@127.0.0.1"]),
         ("root@one", "root@worker", ["root@worker"]),
         ("bob@one", "", ["bob@127.0.0.1"]),
     ],
