@@ -16,7 +16,8 @@ from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.provision.enroll import wait_until, why_not_ready
+from swarmlet.cli.provision.enroll import why_not_ready
+from swarmlet.cli.provision.waiting import wait_until
 
 _BEGUN_LABEL = "swarmlet.restart"
 """On a node during its turn: the ids of the services that lacked tasks before, separated by commas."""
