@@ -1,4 +1,4 @@
-"""30 containers by Swarmlet and by `docker service create`, in turns, on the same engine.
+"""30 containers by Swarmlet, by `docker service create` and by the bare engine, in turns, on the same engine.
 
 The engine that answers must be in no swarm: for the time of the measurement it is made a
 swarm of one. Where none answers one is started, with root.
@@ -10,8 +10,10 @@ import argparse
 import asyncio
 import statistics
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from itertools import islice
+from functools import partial
+from itertools import islice, permutations
 from time import monotonic
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -22,6 +24,7 @@ from docker.types import RestartPolicy, ServiceMode
 from benchmarks.harness import Report, any_engine, create, fresh_lab, remove, run, service_spec
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
+from swarmlet.runtime.docker.api.engine import LONG_CALLS_MAX
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 T = TypeVar("T")
@@ -35,7 +38,7 @@ SWARM_ADDRESS = "127.0.0.1:23777"
 
 @contextmanager
 def engine_as_swarm() -> Iterator[Any]:
-    with closing(docker.from_env()) as client:
+    with closing(docker.from_env(max_pool_size=64)) as client:
         had_bridge = bool(client.networks.list(names=[_SWARM_BRIDGE]))
         client.swarm.init(advertise_addr=SWARM_ADDRESS, listen_addr=SWARM_ADDRESS)
         try:
@@ -79,6 +82,24 @@ async def by_docker(client: Any, image: str, replicas: int) -> float:
     return took
 
 
+async def by_engine(client: Any, image: str, replicas: int, at_once: int) -> float:
+    """Creates and starts them with no other call, which no manager can beat."""
+
+    def run_one(_: int) -> str:
+        container = client.api.create_container(image, list(COMMAND))
+        client.api.start(container)
+        return str(container["Id"])
+
+    with ThreadPoolExecutor(at_once) as threads:
+        ids, took = await time_starts(
+            client, replicas, lambda: asyncio.to_thread(lambda: list(threads.map(run_one, range(replicas))))
+        )
+        await asyncio.to_thread(
+            lambda: list(threads.map(partial(client.api.remove_container, force=True), ids))
+        )
+    return took
+
+
 async def by_swarmlet(lab: Lab, client: Any, image: str, replicas: int) -> float:
     spec = service_spec(f"sleepers-{uuid4().hex[:6]}", [image, *COMMAND], replicas=replicas)
     service_id, took = await time_starts(client, replicas, lambda: create(lab, spec))
@@ -103,28 +124,33 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 async def _compare(options: argparse.Namespace, report: Report) -> None:
     name = await asyncio.to_thread(example.image)
-    ours: list[float] = []
-    theirs: list[float] = []
     with engine_as_swarm() as client:
         # By its id, which neither side pulls: Docker waits 15 s for a registry that does not respond.
-        image = client.images.get(name).id
+        work = (client, client.images.get(name).id, options.replicas)
         async with fresh_lab(managers=options.managers, runtime="docker") as lab:
-            # One uncounted round each: caches, and the engine's own networks.
+            ways = {
+                "swarmlet": partial(by_swarmlet, lab, *work),
+                "docker service create": partial(by_docker, *work),
+                "the bare engine": partial(by_engine, *work, LONG_CALLS_MAX),
+            }
+            times: dict[str, list[float]] = {way: [] for way in ways}
+            orders = list(permutations(ways))
             for number in range(options.rounds + 1):
-                theirs_took = await by_docker(client, image, options.replicas)
-                swarmlet = await by_swarmlet(lab, client, image, options.replicas)
-                if number:
-                    theirs.append(theirs_took)
-                    ours.append(swarmlet)
-    report.spread(f"{options.replicas} replicas by docker service create", theirs)
-    report.spread(f"{options.replicas} replicas by swarmlet", ours)
-    report.figure("ratio of the medians", statistics.median(ours) / statistics.median(theirs), at_most=1.2)
+                # In every order, since the kernel goes on cleaning up after a removal.
+                for way in orders[number % len(orders)]:
+                    times[way].append(await ways[way]())
+    # Without the first round: caches, and the engine's own networks.
+    for way, seconds in times.items():
+        report.spread(f"{options.replicas} containers by {way}", seconds[1:])
+    ours, theirs, bare = (statistics.median(seconds[1:]) for seconds in times.values())
+    report.figure("ratio to Docker Swarm", ours / theirs, at_most=1.0)
+    report.figure("ratio to the bare engine", ours / bare)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.docker30", description=__doc__)
     parser.add_argument("--replicas", type=int, default=30)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument(
         "--managers", type=int, default=1, help="managers of the lab; the engine is a swarm of one"
     )

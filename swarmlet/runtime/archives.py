@@ -300,9 +300,8 @@ def _content_checksum(path: str, size_bytes: int) -> int:
                 offset += _BLOCK_BYTES
                 continue
             try:
-                offset = (
-                    os.lseek(descriptor, offset + _BLOCK_BYTES, os.SEEK_DATA) // _BLOCK_BYTES * _BLOCK_BYTES
-                )
+                offset = os.lseek(descriptor, offset + _BLOCK_BYTES, os.SEEK_DATA)
+                offset -= offset % _BLOCK_BYTES
             except OSError as error:
                 if error.errno != errno.ENXIO:
                     raise
