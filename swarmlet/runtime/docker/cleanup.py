@@ -101,10 +101,10 @@ class ImageCleanup:
         if self._path is None:
             await pull()
             return
-        before = await self._image_id(image)
+        before = await self._engine.image_id(image)
         rollback_id = None
         if task.HasField("rollback_image"):
-            rollback_id = task.rollback_image and await self._image_id(task.rollback_image)
+            rollback_id = task.rollback_image and await self._engine.image_id(task.rollback_image)
         if rollback_id:
             # Before room is made for the new image.
             self._records.used_by(task.service_id, before or rollback_id, rollback_id)
@@ -116,7 +116,7 @@ class ImageCleanup:
             if "no space left on device" not in str(error).lower() or not await self.clean(everything=True):
                 raise
             await pull()
-        image_id = await self._image_id(image)
+        image_id = await self._engine.image_id(image)
         if not image_id:
             return
         if task.one_off:
@@ -167,7 +167,7 @@ class ImageCleanup:
         preparing = set(self._preparing)
         containers = await self._engine.call(APIClient.containers, all=True)
         preparing |= self._preparing.keys()
-        needed = {await self._image_id(image) for _, image in preparing}
+        needed = {await self._engine.image_id(image) for _, image in preparing}
         service_ids = {service_id for service_id, _ in preparing}
         holders: dict[str, list[str]] = {}
         for container in containers:
@@ -189,7 +189,7 @@ class ImageCleanup:
             names = [*_tags(image), *(image.get("RepoDigests") or ())]
             # Never by force. The image goes with its last name.
             for name in (*names, image_id):
-                if await self._image_id(name) == image_id:
+                if await self._engine.image_id(name) == image_id:
                     await self._engine.call_long(APIClient.remove_image, name)
             self.removed_images += 1
             _log.info("removed an image to free disk space", image=next(iter(names), image_id))
@@ -210,10 +210,6 @@ class ImageCleanup:
     async def _is_above(self, percent: int) -> bool:
         disk = await self._disk.measure_images()
         return disk is not None and used_percent(disk) > percent
-
-    async def _image_id(self, name: str) -> str:
-        """Empty if the engine has no such image."""
-        return str((await self._engine.find(APIClient.inspect_image, name) or {}).get("Id", ""))
 
     async def _save(self) -> None:
         async with self._saving:

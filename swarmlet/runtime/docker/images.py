@@ -14,7 +14,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import structlog
-from docker import APIClient
 
 from swarmlet.registry.pinning import LOGIN_ADVICE
 from swarmlet.runtime.base import TaskRejected
@@ -62,7 +61,7 @@ class Images:
         Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
         """
         requested = _now()
-        is_here = await self._engine.find(APIClient.inspect_image, image) is not None
+        is_here = bool(await self._engine.image_id(image))
         if is_here and ("@" in image or _ID.fullmatch(image)):
             return
         pulls = self._pulls.setdefault((image, auth), _Pulls())
@@ -75,7 +74,7 @@ class Images:
             await pulling
         if not pulls.reason:
             return
-        if await self._engine.find(APIClient.inspect_image, image) is None:
+        if not await self._engine.image_id(image):
             raise _not_pulled(image, auth, pulls.reason)
         _log.warning("cannot pull an image, using the engine's local copy", image=image, reason=pulls.reason)
 

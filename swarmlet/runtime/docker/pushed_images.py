@@ -172,12 +172,12 @@ class PushedImages:
             raise FailedPrecondition(f"the engine cannot load the image: {error}") from error
         finally:
             self._loading -= Counter([name])
-        if await self._engine.find(APIClient.inspect_image, name) is None:
+        if not await self._engine.image_id(name):
             raise FailedPrecondition("the engine cannot load the image: the archive does not have it")
         await self._refresh()
 
     async def _exists(self, name: str) -> bool:
-        is_listed = await self._engine.find(APIClient.inspect_image, name) is not None
+        is_listed = bool(await self._engine.image_id(name))
         return is_listed and (name not in self._loading or name in (self._names or ()))
 
     async def _list(self) -> list[str]:

@@ -10,8 +10,10 @@ import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any, Concatenate, Final, ParamSpec
 from urllib.parse import urlencode
+from weakref import WeakValueDictionary
 
 import aiohttp
 import structlog
@@ -57,6 +59,15 @@ Method = Callable[Concatenate[APIClient, P], Any]
 _log = structlog.get_logger(__name__)
 
 
+@dataclass
+class _Lookup:
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    calls: int = 0
+    answered: int = 0
+    """How many of the calls were made before the request for `result`."""
+    result: str = ""
+
+
 class Engine:
     """One engine. `connected` (True, or False when it has gone) and `event` are called on the event loop.
 
@@ -84,6 +95,7 @@ class Engine:
         self._pulls = ThreadPoolExecutor(PULLS_MAX, "engine-pull")
         self._clients: set[Client] = set()
         """Of the calls that run or wait."""
+        self._image_lookups: WeakValueDictionary[str, _Lookup] = WeakValueDictionary()
         self._is_closed = False
         self._reading_events: asyncio.Task[None] | None = None
         self._has_events = asyncio.Event()
@@ -135,6 +147,21 @@ class Engine:
     async def inspect(self, container: str) -> Json | None:
         """None when there is no such container. Takes a name or an id."""
         return await self.find(APIClient.inspect_container, container)
+
+    async def image_id(self, name: str) -> str:
+        """The image's id; empty if the engine has no such image.
+
+        Tasks that start together share one request, but nobody gets a response that is older than the call.
+        """
+        lookup = self._image_lookups.setdefault(name, _Lookup())
+        lookup.calls += 1
+        number = lookup.calls
+        async with lookup.lock:
+            if lookup.answered < number:
+                waiting = lookup.calls
+                lookup.result = (await self.find(APIClient.inspect_image, name) or {}).get("Id", "")
+                lookup.answered = waiting
+            return lookup.result
 
     async def find(self, inspect: Callable[[APIClient, str], Any], name: str) -> Json | None:
         """The result of a method such as `APIClient.inspect_image`; None if there is no such object."""

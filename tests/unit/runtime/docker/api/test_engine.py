@@ -274,7 +274,7 @@ async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
             request.wfile.write(b"%x\r\n%s\r\n" % (len(sent[-1]), sent[-1]))
             engine.closing.wait(0.5)
 
-    engine.answers["GET /images/demo:1/json"] = lambda request: request.say(200, {})
+    engine.answers["GET /images/demo:1/json"] = lambda request: request.say(200, {"Id": "sha256:1"})
     engine.answers["POST /images/create"] = pull
 
     async with asyncio.timeout(30):
@@ -308,7 +308,7 @@ async def test_creation_and_disk_usage_may_take_longer_than_other_calls(
         return response
 
     engine.answers |= {
-        "GET /images/demo:1@sha256:4711/json": lambda request: request.say(200, {}),
+        "GET /images/demo:1@sha256:4711/json": lambda request: request.say(200, {"Id": "sha256:1"}),
         "POST /containers/create": late(201, {"Id": "c1", "Warnings": []}),
         "GET /system/df": late(200, {"Volumes": [{"Name": "data", "UsageData": {"Size": 5, "RefCount": 1}}]}),
     }
@@ -343,7 +343,7 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
         request.say(200, b"")
 
     engine.answers |= {
-        "GET /images/demo:1@sha256:4711/json": lambda request: request.say(200, {}),
+        "GET /images/demo:1@sha256:4711/json": lambda request: request.say(200, {"Id": "sha256:1"}),
         "POST /containers/create": break_off,
         "DELETE /containers/c1": remove,
         "GET /containers/c1/json": lambda request: request.refuse(404, "No such container: c1"),
@@ -636,3 +636,24 @@ async def test_output_is_complete_of_a_command_that_leaves_some_of_its_input(
     await execution.close()
 
     assert read == output
+
+
+async def test_lookups_of_an_image_share_a_request_that_began_after_them(engine, runtime):
+    has_arrived, may_answer = threading.Event(), threading.Event()
+    ids = iter(["before the pull", "after the pull"])
+
+    def answer(request):
+        image_id = next(ids)
+        has_arrived.set()
+        may_answer.wait()
+        request.say(200, {"Id": image_id})
+
+    engine.answers["GET /images/app/json"] = answer
+    first = asyncio.create_task(runtime.engine.image_id("app"))
+    await asyncio.to_thread(has_arrived.wait)
+    later = asyncio.gather(*(runtime.engine.image_id("app") for _ in range(20)))
+    may_answer.set()
+
+    assert await first == "before the pull"
+    assert await later == ["after the pull"] * 20
+    assert await runtime.engine.image_id("other") == ""
