@@ -1,7 +1,11 @@
 #!/usr/bin/env bash
 # Everything that must hold before a change is accepted: generated code, style, types,
 # layers, sizes, tests, coverage. Run it from anywhere, as any user; tests that need root
-# or a Docker Engine skip and say so. With arguments it runs pytest with them, and nothing else.
+# or a Docker Engine skip and say so.
+#
+#   tools/check.sh --quick       style, types, layers and unit tests
+#   tools/check.sh --all         also every on-demand suite: as root, on a machine that `.ci/run --all` has set up
+#   tools/check.sh ARGUMENT...   pytest with these arguments, and nothing else
 #
 #   PYTHON=...       the interpreter of the environment to use (default: .venv/bin/python)
 #   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
@@ -30,9 +34,17 @@ fi
 export COVERAGE_FILE=$scratch/coverage
 
 pytest=("$python" -m pytest -o cache_dir="$scratch/pytest")
-if [ "$#" -gt 0 ]; then
-  "${pytest[@]}" "$@"
-  exit
+case $* in
+  '') scope=default ;;
+  --quick | --all) scope=${1#--} ;;
+  *)
+    "${pytest[@]}" "$@"
+    exit
+    ;;
+esac
+if [ "$scope" = all ] && [ "$(id -u)" != 0 ]; then
+  echo "--all needs root: its suites make hosts and virtual machines" >&2
+  exit 1
 fi
 
 step() { printf '== %s\n' "$*"; }
@@ -52,18 +64,22 @@ beside() {
 }
 
 beside mypy "$bin/mypy"
-# Compiles the tests, which otherwise every one of the workers does.
-beside collection "${pytest[@]}" --collect-only -q
 beside layers "$bin/lint-imports" "${lint_imports[@]}"
-# It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
-beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
-  ansible-lint -q --offline --profile production
-if command -v vagrant >/dev/null 2>&1; then
-  # Without a hypervisor: the settings of those that it is for are not looked at.
-  beside vagrant env -C vagrant VAGRANT_HOME="$scratch/vagrant" VAGRANT_DOTFILE_PATH="$scratch/vagrant/local" \
-    vagrant validate --ignore-provider
+if [ "$scope" = quick ]; then
+  beside "unit tests" "${pytest[@]}" -q -n "$(nproc)" --dist loadfile -m 'not root and not heavy' tests/unit
 else
-  echo "not installed: vagrant; vagrant/ is not checked" >&2
+  # Compiles the tests, which otherwise every one of the workers does.
+  beside collection "${pytest[@]}" --collect-only -q
+  # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
+  beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
+    ansible-lint -q --offline --profile production
+  if command -v vagrant >/dev/null 2>&1; then
+    # Without a hypervisor: the settings of those that it is for are not looked at.
+    beside vagrant env -C vagrant VAGRANT_HOME="$scratch/vagrant" VAGRANT_DOTFILE_PATH="$scratch/vagrant/local" \
+      vagrant validate --ignore-provider
+  else
+    echo "not installed: vagrant; vagrant/ is not checked" >&2
+  fi
 fi
 
 step "no file over 600 lines"
@@ -84,6 +100,7 @@ for number in "${!running[@]}"; do
   fi
 done
 [ "$failed" = 0 ] || exit 1
+[ "$scope" != quick ] || exit 0
 
 step "tests"
 # Tests of real daemons mostly wait; by file, because those of one share what they start. In the
@@ -95,7 +112,7 @@ jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
   --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
 
-if [ -n "${CHECK_SUITES:-}" ]; then
+if [ -n "${CHECK_SUITES:-}" ] || [ "$scope" = all ]; then
   step "every suite ran"
   "$python" -m tools.check_suites "$scratch/report.xml"
 fi
@@ -108,3 +125,4 @@ for gate in {api,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75
     tail -n 1
 done
 tail -n 1 "$scratch/pytest.log"
+[ "$scope" != all ] || PYTHON=$python tools/on_demand.sh

@@ -4,18 +4,23 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
+    inputs:
+      command:
+        type: string
+        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.command }}
   cancel-in-progress: true
 
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ inputs.command && 300 || 90 }}
     container:
       image: debian:12
       # The tests start engines and make hosts out of namespaces. An engine cannot keep its data on the
@@ -28,4 +33,10 @@ jobs:
           # The version counts the commits, and a test upgrades from the last release.
           fetch-depth: 0
           persist-credentials: false
-      - run: bash .ci/run
+      # For Traefik, restic and Docker's newest client, which Debian 12 lacks.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+      - run: ${{ inputs.command || 'bash .ci/run' }}

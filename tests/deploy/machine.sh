@@ -51,6 +51,13 @@ ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 mount -t tmpfs -o mode=1777 tmpfs "$root/dev/shm"
 
+# Tests run their own environment's pip there, which the machine's /tmp would hide.
+case $MACHINE_PYTHON in /tmp/*)
+  mkdir -p "$root$MACHINE_PYTHON"
+  mount --bind -o ro "$MACHINE_PYTHON" "$root$MACHINE_PYTHON"
+  ;;
+esac
+
 # What a package index would offer.
 mkdir -p "$root/srv/wheels"
 mount --bind "$directory/../wheels" "$root/srv/wheels"

@@ -11,6 +11,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -40,6 +41,7 @@ class Machines:
         self._link = f"swd-{os.getpid()}"
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._marker = {**os.environ, "SWARMLET_MACHINES": str(directory), "MACHINE_DISK": str(disk or "")}
+        self._marker["MACHINE_PYTHON"] = sys.prefix
         self.key = directory / "key"
         (directory / "wheels").mkdir()
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key], check=True)

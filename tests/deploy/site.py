@@ -28,8 +28,6 @@ def why_not(*programs: str) -> str | None:
     """Why machines that take these programs cannot be made and set up here; None when they can."""
     if os.geteuid() != 0 or not PLAYBOOK.exists() or not all(map(shutil.which, programs)):
         return f"needs root, Ansible (the extra `deploy`) and {', '.join(programs)}"
-    if Path(sys.prefix).is_relative_to("/tmp"):
-        return "needs an environment outside of /tmp: the machines have a /tmp of their own"
     return None
 
 
