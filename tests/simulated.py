@@ -46,6 +46,31 @@ class Behaviour:
     """Written to stdout when the task starts."""
 
 
+class Signal:
+    """An event that tasks of any process may wait for."""
+
+    def __init__(self) -> None:
+        self._set = False
+        self._waiters: list[asyncio.Future[None]] = []
+
+    def set(self) -> None:
+        self._set = True
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        self._waiters.clear()
+
+    def is_set(self) -> bool:
+        return self._set
+
+    async def wait(self) -> bool:
+        if not self._set:
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
+            await waiter
+        return True
+
+
 @dataclass
 class _SimulatedTask:
     pid: int
@@ -54,14 +79,8 @@ class _SimulatedTask:
     exit_code: int | None = None
     cpu_seconds: float = 0.0
     measured_at: float = 0.0
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: Signal = field(default_factory=Signal)
     timer: asyncio.TimerHandle | None = None
-
-    def start(self) -> None:
-        self.running = True
-        if self.behaviour.run_seconds is not None:
-            loop = asyncio.get_running_loop()
-            self.timer = loop.call_later(self.behaviour.run_seconds, self.end, self.behaviour.exit_code)
 
     def end(self, exit_code: int) -> None:
         if self.timer is not None:
@@ -91,6 +110,8 @@ class SimulatedRuntime:
         self.memory_bytes = memory_bytes
         self.start_seconds = start_seconds
         self.behaviour = behaviour or (lambda _task: Behaviour())
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The loop of the tasks' timers, if they outlive that of the agent."""
         self.cpus_used = 0.0
         """By each task that runs."""
         self.starts: list[str] = []
@@ -146,8 +167,37 @@ class SimulatedRuntime:
         return self._tasks.get(task_id)
 
     def create(self, task: pb.Task, behaviour: Behaviour) -> _SimulatedTask:
-        self._last_pid += 1
-        return self._tasks.setdefault(task.id, _SimulatedTask(self._last_pid, behaviour))
+        if task.id not in self._tasks:
+            self._last_pid += 1
+            self._tasks[task.id] = _SimulatedTask(self._last_pid, behaviour)
+        return self._tasks[task.id]
+
+    def start_task(self, task_id: str) -> None:
+        task = self._tasks[task_id]
+        task.running = True
+        self.starts.append(task_id)
+        self.on_started(task_id)
+
+        def finish() -> None:
+            if task.behaviour.exit_code == 0:
+                self.on_completed(task_id)
+            task.end(task.behaviour.exit_code)
+
+        if task.behaviour.run_seconds is not None:
+            loop = self.loop or asyncio.get_running_loop()
+            task.timer = loop.call_later(task.behaviour.run_seconds, finish)
+
+    def check_may_start(self, task: pb.Task) -> None:
+        """Raises TaskRejected if a subclass refuses a task that it has prepared."""
+
+    def on_started(self, task_id: str) -> None:
+        """Tells a subclass that a task has begun to run."""
+
+    def on_stopping(self, task_id: str) -> None:
+        """Tells a subclass that a running task gets its stop signal."""
+
+    def on_completed(self, task_id: str) -> None:
+        """Tells a subclass that a task ends by itself, with success."""
 
     def forget(self, task_id: str) -> None:
         task = self._tasks.pop(task_id, None)
@@ -177,9 +227,11 @@ class SimulatedController:
         self._runtime.create(self._spec, behaviour)
 
     async def start(self) -> None:
-        task = self._existing()
-        if task.running:
+        task = self._runtime.task(self._spec.id)
+        if task is not None and task.running:
             return
+        self._runtime.check_may_start(self._spec)
+        task = self._existing()
         if task.exit_code is None:
             seconds = task.behaviour.start_seconds
             await asyncio.sleep(self._runtime.start_seconds if seconds is None else seconds)
@@ -188,8 +240,7 @@ class SimulatedController:
             raise TaskFailed(task.behaviour.fail_start)
         if task.running or task.exit_code is not None:
             return
-        self._runtime.starts.append(self._spec.id)
-        task.start()
+        self._runtime.start_task(self._spec.id)
 
     async def wait(self) -> None:
         task = self._existing()
@@ -203,6 +254,7 @@ class SimulatedController:
         if not task.running:
             task.end(0)
             return
+        self._runtime.on_stopping(self._spec.id)
         spec = self._spec.spec.container_spec
         grace_seconds = spec.stop_grace_period_ns / 1e9 if spec.HasField("stop_grace_period_ns") else 10.0
         if task.behaviour.stop_seconds:

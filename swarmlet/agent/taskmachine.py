@@ -26,6 +26,7 @@ from swarmlet.api.pb import TaskState
 from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.network.table import ServiceProxy
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import cancel, first_of
 
 RETRY_SECONDS = 1.0
@@ -326,15 +327,14 @@ class TaskMachine:
 
 async def retry_until_done(what: str, task_id: str, act: Callable[[], Awaitable[None]]) -> None:
     """Tries until it works: a task that may still be there must not be reported as gone."""
-    delay_seconds = RETRY_SECONDS
+    backoff = Backoff(RETRY_SECONDS, RETRY_SECONDS_MAX)
     while True:
         try:
             await act()
             return
         except Exception as error:
             log.warning(f"could not {what} a task, trying again", task=task_id, error=str(error))
-        await asyncio.sleep(delay_seconds)
-        delay_seconds = min(2 * delay_seconds, RETRY_SECONDS_MAX)
+        await asyncio.sleep(backoff.next_seconds())
 
 
 def _notify_waiters(event: asyncio.Event) -> None:

@@ -22,6 +22,7 @@ from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
 from swarmlet.cli.errors import CannotConnect, CliError, DaemonError, NotFound
 from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
+from swarmlet.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -366,12 +367,12 @@ class _Attempts:
 
     def __init__(self, seconds: float) -> None:
         self.deadline = time.monotonic() + seconds
-        self._pause = PAUSE_SECONDS_FIRST
+        self._backoff = Backoff(PAUSE_SECONDS_FIRST, PAUSE_SECONDS_MAX)
 
     def pause(self) -> bool:
         """Waits before the next attempt; returns False at once when there is no time left for one."""
-        if time.monotonic() + self._pause > self.deadline:
+        seconds = self._backoff.next_seconds()
+        if time.monotonic() + seconds > self.deadline:
             return False
-        time.sleep(self._pause)
-        self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
+        time.sleep(seconds)
         return True

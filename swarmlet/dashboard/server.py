@@ -18,9 +18,9 @@ import structlog
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.ca.root import split_certificates
-from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.transport.addresses import join_address, listen_error, split_listen_address
 from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
@@ -132,7 +132,8 @@ class Dashboard:
         )
 
     async def _serve(self) -> None:
-        host, port = _parsed(self._address or DEFAULT_ADDRESS)
+        expected = f'such as {DEFAULT_ADDRESS}, or "none"'
+        host, port = split_listen_address(self._address or DEFAULT_ADDRESS, "--dashboard-addr", expected)
         listener = await asyncio.to_thread(_listen, host, port, is_free_choice=not self._address)
         try:
             host, port = listener.getsockname()[:2]
@@ -207,18 +208,6 @@ def _make_runner(
     return runner, authenticator
 
 
-def _parsed(address: str) -> tuple[str, int]:
-    try:
-        host, port = split_address(address, default_port=0)
-    except InvalidArgument:
-        port = 0
-    if not port:
-        raise InvalidArgument(
-            f'invalid --dashboard-addr {address!r}: expected HOST:PORT such as {DEFAULT_ADDRESS}, or "none"'
-        )
-    return host, port
-
-
 def _listen(host: str, port: int, *, is_free_choice: bool) -> socket.socket:
     """Listens on any free port if this one is taken and the user did not choose it."""
     try:
@@ -226,12 +215,7 @@ def _listen(host: str, port: int, *, is_free_choice: bool) -> socket.socket:
     except OSError as error:
         if is_free_choice:
             return _bind(host, 0)
-        number = error.errno or 0
-        why = os.strerror(number) if number > 0 else error.strerror or error
-        raise FailedPrecondition(
-            f"cannot serve the dashboard on {join_address(host, port)}: {why}; "
-            "choose another address with --dashboard-addr"
-        ) from error
+        raise listen_error("the dashboard", host, port, "--dashboard-addr", error) from error
 
 
 def _bind(host: str, port: int) -> socket.socket:

@@ -1,4 +1,4 @@
-"""The protocol: PySyncObj's engine, with its defects corrected.
+"""The Raft protocol. It runs on PySyncObj's state, and replaces the library's own protocol code.
 
 Used by `node` only, from one thread at a time. One round of a manager is
 

@@ -25,6 +25,7 @@ from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.raft.node import PeerEvents
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import TaskSet
 
 QUEUE_BYTES_MAX = 64 << 20
@@ -109,11 +110,11 @@ class _Link:
             self._call.write(frame)
 
     async def run(self) -> None:
-        delay = RECONNECT_SECONDS_MIN
+        backoff = Backoff(RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
         while True:
             try:
                 if await self._stream():
-                    delay = RECONNECT_SECONDS_MIN
+                    backoff.reset()
             except TimeoutError:
                 log.debug("a peer does not answer", peer=self.peer, address=self.address)
             except (OSError, SwarmletError) as error:
@@ -121,8 +122,7 @@ class _Link:
             except Exception:
                 # A defect must not keep this manager from connecting to the peer again.
                 log.exception("connection to peer failed", peer=self.peer, address=self.address)
-            await asyncio.sleep(delay * self.rng.uniform(0.5, 1.0))
-            delay = min(delay * 2, RECONNECT_SECONDS_MAX)
+            await asyncio.sleep(backoff.next_seconds() * self.rng.uniform(0.5, 1.0))
 
     async def _stream(self) -> bool:
         """One connection from its beginning to its end; True when the peer had let this manager in."""

@@ -29,6 +29,7 @@ from swarmlet.api.errors import innermost
 from swarmlet.registry.credentials import decode_stored
 from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
+from swarmlet.util.retry_after import parse_retry_after
 
 TIMEOUT_SECONDS: Final = 15.0
 """For everything that one question takes."""
@@ -302,7 +303,8 @@ class _Registry:
         )
         if response.status_code == 429:
             raise RateLimited(
-                f"{self._name} limits the rate of requests (status 429)", _retry_after(response)
+                f"{self._name} limits the rate of requests (status 429)",
+                parse_retry_after(response.headers.get("Retry-After", "")) or 0.0,
             )
         return response
 
@@ -320,13 +322,6 @@ class _Registry:
         if left <= 0:
             raise RegistryUnreachable(f"{self._name} does not answer in time")
         return left
-
-
-def _retry_after(response: requests.Response) -> float:
-    try:
-        return urllib3.Retry().parse_retry_after(response.headers.get("Retry-After", "0"))
-    except (urllib3.exceptions.InvalidHeader, ValueError, OverflowError):
-        return 0.0
 
 
 def _proxies(url: str) -> dict[str, str] | None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
+from contextlib import suppress
 
-from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 
 DEFAULT_PORT = 2377
 """Docker's cluster management port: gRPC here. Managers have more: see `transport.bootstrap.tls_ports`."""
@@ -23,6 +25,25 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
             f"such as 10.0.0.1:{DEFAULT_PORT}"
         )
     return host, int(port) if port else default_port
+
+
+def split_listen_address(address: str, flag: str, expected: str) -> tuple[str, int]:
+    """Returns the host and port of a flag that requires both. Raises InvalidArgument with `expected`."""
+    with suppress(InvalidArgument):
+        host, port = split_address(address, default_port=0)
+        if port:
+            return host, port
+    raise InvalidArgument(f"invalid {flag} {address!r}: expected HOST:PORT {expected}")
+
+
+def listen_error(what: str, host: str, port: int, flag: str, error: OSError) -> FailedPrecondition:
+    """Returns the error for an address at which `what` cannot be served, which `flag` chooses."""
+    # The event loop's text repeats the address. For an unknown host name, errno is not positive.
+    number = error.errno or 0
+    reason = os.strerror(number) if number > 0 else error.strerror or error
+    return FailedPrecondition(
+        f"cannot serve {what} on {join_address(host, port)}: {reason}; choose another address with {flag}"
+    )
 
 
 def join_address(host: str, port: int) -> str:

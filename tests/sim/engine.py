@@ -9,47 +9,20 @@ would run for ever complete after a while, those of pre_start after the seconds 
 from __future__ import annotations
 
 import asyncio
-import functools
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
-from swarmlet.runtime.base import TaskResources
 from tests.sim.registry import BROKEN
-from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime, _SimulatedTask
+from tests.simulated import Behaviour, NoProxy, SimulatedRuntime, _SimulatedTask
 
 GOOD_IMAGES = ("ok", "slow", "stubborn", "flaky")
 BAD_IMAGES = ("crash", "badstart", "reject", "hang")
 HANG_SECONDS = 3600.0
-
-
-class Signal:
-    """An event that tasks of any process may wait for."""
-
-    def __init__(self) -> None:
-        self._set = False
-        self._waiters: list[asyncio.Future[None]] = []
-
-    def set(self) -> None:
-        self._set = True
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-        self._waiters.clear()
-
-    def is_set(self) -> bool:
-        return self._set
-
-    async def wait(self) -> bool:
-        if not self._set:
-            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiters.append(waiter)
-            await waiter
-        return True
 
 
 class EngineObserver(Protocol):
@@ -60,32 +33,13 @@ class EngineObserver(Protocol):
     def task_stopping(self, host: str, task_id: str) -> None: ...
 
 
-@dataclass
-class _EngineTask(_SimulatedTask):
-    ended: Signal = field(default_factory=Signal)  # type: ignore[assignment]
-    loop: asyncio.AbstractEventLoop | None = None
-    started: Callable[[], None] = lambda: None
-    completed: Callable[[], None] = lambda: None
-
-    def start(self) -> None:
-        self.running = True
-        self.started()
-        if self.behaviour.run_seconds is not None and self.loop is not None:
-            self.timer = self.loop.call_later(self.behaviour.run_seconds, self._exit)
-
-    def _exit(self) -> None:
-        if self.behaviour.exit_code == 0:
-            self.completed()
-        self.end(self.behaviour.exit_code)
-
-
 class Engine(SimulatedRuntime):
     """The engine of one host. Made on the world's loop."""
 
     def __init__(self, host: str, *, is_peaceful: Callable[[], bool], observer: EngineObserver) -> None:
         super().__init__(host, behaviour=self._behaviour_of)
         self.host = host
-        self.loop = asyncio.get_running_loop()
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self._is_peaceful = is_peaceful
         self._observer = observer
         self.known: dict[str, pb.Task] = {}
@@ -93,27 +47,19 @@ class Engine(SimulatedRuntime):
         self.changed: Callable[[], None] = lambda: None
         """Tells the daemon that the description has changed."""
 
-    def controller(
-        self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
-    ) -> SimulatedController:
-        return _Controller(self, task)
-
     def create(self, task: pb.Task, behaviour: Behaviour) -> _SimulatedTask:
-        if task.id not in self._tasks:
-            self._last_pid += 1
-            started = functools.partial(self._observer.task_started, self.host, task.id)
-            self._tasks[task.id] = _EngineTask(self._last_pid, behaviour, loop=self.loop, started=started)
+        if self.task(task.id) is None:
             self.known[task.id] = task
-        return self._tasks[task.id]
+        return super().create(task, behaviour)
 
     def task_ids(self) -> list[str]:
         """Everything that this engine has something of, running or not."""
         return list(self._tasks)
 
-    def check_may_start(self, task: pb.Task) -> None:
-        """Raises TaskRejected if the engine refuses a task that it has prepared."""
+    def on_started(self, task_id: str) -> None:
+        self._observer.task_started(self.host, task_id)
 
-    def stopping(self, task_id: str) -> None:
+    def on_stopping(self, task_id: str) -> None:
         self._observer.task_stopping(self.host, task_id)
 
     def _behaviour_of(self, task: pb.Task) -> Behaviour:
@@ -152,23 +98,6 @@ class Engine(SimulatedRuntime):
                     ]
                 )
         return Behaviour(stop_seconds=rng.choice([0.0, 0.1]))
-
-
-class _Controller(SimulatedController):
-    def __init__(self, engine: Engine, task: pb.Task) -> None:
-        super().__init__(engine, task)
-        self._engine = engine
-
-    async def start(self) -> None:
-        if self._spec.id not in self._engine.running_task_ids():
-            self._engine.check_may_start(self._spec)
-        await super().start()
-
-    async def shutdown(self) -> None:
-        task = self._engine.task(self._spec.id)
-        if task is not None and task.running:
-            self._engine.stopping(self._spec.id)
-        await super().shutdown()
 
 
 class RecordingProxy(NoProxy):

@@ -17,8 +17,8 @@ from contextlib import suppress
 from types import ModuleType, SimpleNamespace
 from typing import Any, TypeVar
 
-from tests.sim.engine import Signal
 from tests.sim.hosts import EPOCH
+from tests.simulated import Signal
 
 R = TypeVar("R")
 

@@ -182,23 +182,21 @@ class ShopEngine(VolumeEngine):
         return super().controller(task, resources, progress)
 
     def create(self, task: pb.Task, behaviour: Behaviour) -> _SimulatedTask:
-        is_new = self.task(task.id) is None
-        made: Any = super().create(task, behaviour)
-        if is_new:
-            resources, report_start = self._resources[task.id], made.started
-            release = self.releases[task.id] = Release(
+        if self.task(task.id) is None:
+            resources = self._resources[task.id]
+            self.releases[task.id] = Release(
                 self.builds.of(task.spec.container_spec.image).name,
                 _text(resources.configs.values()),
                 _text(resources.secrets.values()),
             )
+        return super().create(task, behaviour)
 
-            def started() -> None:
-                report_start()
-                self.observer.task_started(task, release)
+    def on_started(self, task_id: str) -> None:
+        super().on_started(task_id)
+        self.observer.task_started(self.known[task_id], self.releases[task_id])
 
-            made.started = started
-            made.completed = lambda: self.observer.task_completed(task, release)
-        return made
+    def on_completed(self, task_id: str) -> None:
+        self.observer.task_completed(self.known[task_id], self.releases[task_id])
 
     def _behaviour_of(self, task: pb.Task) -> Behaviour:
         quality, rng = self.builds.of(task.spec.container_spec.image).quality, random.Random(task.id)

@@ -59,7 +59,7 @@ def add(
     if not diagnose(client, "", as_json=False, known_down={node.id for node in down}):
         raise CliError(
             'failed at the step "diagnose the network": the hosts have joined, but there are the problems '
-            'above.\nRun "swarmlet network diagnose" when they are mended.'
+            'above.\nRun "swarmlet network diagnose" when they are fixed.'
         )
 
 

@@ -23,7 +23,7 @@ from swarmlet.cli.remote import session
 from swarmlet.cli.remote.ssh import Destination
 from swarmlet.install import wheels
 
-RUN_AGAIN = "Run the command again when that is mended: it continues where it stopped."
+RUN_AGAIN = "Run the command again when that is fixed: it continues where it stopped."
 
 _RELEASES = "/opt/swarmlet/releases"
 _REPORT = "swarmlet:"

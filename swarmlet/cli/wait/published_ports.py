@@ -15,6 +15,7 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import hostnames
 from swarmlet.cli.wait.urls import expects_certificate
+from swarmlet.util.backoff import Backoff
 
 PUBLISHED_TIMEOUT_SECONDS = 15.0
 """How long a node may take until a published port reaches the tasks."""
@@ -79,7 +80,7 @@ class PortWaiter:
 
     def _request_until_response(self, client: Client, service_id: str, running_seconds: float) -> None:
         began = time.monotonic()
-        pause_seconds = AGAIN_SECONDS
+        backoff = Backoff(AGAIN_SECONDS, AGAIN_SECONDS_MAX)
         while True:
             service = client.get(pb.Service, service_id)
             if not (service.endpoint.ports or service.spec.endpoint_spec.ports):
@@ -93,8 +94,7 @@ class PortWaiter:
             if faults and waited >= PUBLISHED_TIMEOUT_SECONDS:
                 raise CliError("\n".join(faults))
             self.missing = [*faults, *unserved][0]
-            time.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, AGAIN_SECONDS_MAX)
+            time.sleep(backoff.next_seconds())
 
 
 def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str]:

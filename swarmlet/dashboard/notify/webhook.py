@@ -17,6 +17,7 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.dashboard.notify.tracker import shortened
 from swarmlet.dashboard.problems import CRITICAL
+from swarmlet.util.retry_after import parse_retry_after
 
 PROBLEMS_PER_POST_MAX: Final = 10
 """Their titles fit into the text."""
@@ -99,8 +100,7 @@ async def post(url: str, body: dict[str, Any]) -> None:
         # The library's own texts have the URL.
         raise PostFailed(_reason(error)) from None
     if not 200 <= status < 300:
-        seconds = int(retry_after) if retry_after.isdecimal() and len(retry_after) < 9 else 0
-        raise PostFailed(f"the server answered with status {status}", seconds)
+        raise PostFailed(f"the server answered with status {status}", parse_retry_after(retry_after) or 0)
 
 
 def _adaptive_card(title: str, text: str) -> dict[str, Any]:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from typing import Any
 from urllib.parse import urlsplit
@@ -26,6 +24,7 @@ from requests.utils import DEFAULT_CA_BUNDLE_PATH
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.manager.certificates.outside import OrderError, OrderLost, OrderRejected, Progress, RateLimited
+from swarmlet.util.retry_after import parse_retry_after
 
 TIMEOUT_SECONDS = 30
 POLL_SECONDS = 0.5
@@ -164,15 +163,9 @@ class AcmeSession:
         return self._network.post(url, body, new_nonce_url=self._client.directory["newNonce"])
 
     def _retry_after(self) -> float | None:
-        """In seconds, of the last response."""
+        """Returns the seconds that the last response asks to wait; None if it does not say."""
         response = self._network.last_response
-        text = "" if response is None else response.headers.get("Retry-After", "").strip()
-        with suppress(ValueError, OverflowError):
-            if text.isdecimal():
-                return float(text)
-            date = parsedate_to_datetime(text)
-            return max(0.0, (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds())
-        return None
+        return None if response is None else parse_retry_after(response.headers.get("Retry-After", ""))
 
     @contextmanager
     def _explained(self, *, is_about_one_name: bool = True) -> Iterator[None]:

@@ -194,9 +194,9 @@ class Encryption:
         """
         with _ipsec_socket("requiring encryption") as kernel:
             self._may_be_there = True
-            mended = self._guard.settle(_GUARD_RULES)
+            repaired = self._guard.settle(_GUARD_RULES)
             steps = policy_steps(xfrm.list_policies(kernel), drift=self.is_required)
-            done = _do(kernel, steps) + Repairs(drift={"firewall": 1} if mended else {})
+            done = _do(kernel, steps) + Repairs(drift={"firewall": 1} if repaired else {})
         self.is_required = True
         return done
 

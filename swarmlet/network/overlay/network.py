@@ -185,21 +185,21 @@ class OverlayNetwork(LinkNamespace):
 
     def _repair(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
         """`drift`: whether other programs made the differences between the entries."""
-        mended: Counter[str] = Counter()
+        repaired: Counter[str] = Counter()
         if not holds(self.path, self.fd):
             hold(Path(f"/proc/self/fd/{self.fd}"), self.path)
-            mended["namespace"] += 1
+            repaired["namespace"] += 1
         for path, value in _wrong_settings(spec):
-            mended["setting"] += _write(path, value)
+            repaired["setting"] += _write(path, value)
         found, devices, done, touched = self._repair_devices(spec)
         steps = self._entry_steps(found, devices, Synced(spec, desired), touched, drift=drift)
         self._do([step.change for step in steps])
         done += steps
-        mended.update(step.kind for step in done if step.drift)
+        repaired.update(step.kind for step in done if step.drift)
         lost = frozenset((spec.network_id, mac) for mac in self._lost(devices, found))
         if is_first:
-            return Repairs(changed=len(done) + mended["setting"], lost=lost)
-        return Repairs(sum(not step.drift for step in done), dict(mended), lost)
+            return Repairs(changed=len(done) + repaired["setting"], lost=lost)
+        return Repairs(sum(not step.drift for step in done), dict(repaired), lost)
 
     def _repair_devices(
         self, spec: OverlaySpec

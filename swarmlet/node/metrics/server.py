@@ -7,7 +7,6 @@ authentication.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,9 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.node.metrics.values import measured
-from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.transport.addresses import join_address, listen_error, split_listen_address
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -52,7 +50,9 @@ async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator
     if not address:
         yield
         return
-    host, port = _parsed(address)
+    host, port = split_listen_address(
+        address, "--metrics-addr", "with a port from 1 to 65535, such as 127.0.0.1:9323"
+    )
     # Imported here, so that only daemons with metrics load them.
     from aiohttp import web
 
@@ -62,30 +62,11 @@ async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator
         try:
             await web.TCPSite(runner, host, port).start()
         except OSError as error:
-            # The event loop's text repeats the address. For an unknown host name, errno is not positive.
-            number = error.errno or 0
-            why = os.strerror(number) if number > 0 else error.strerror or error
-            raise FailedPrecondition(
-                f"cannot serve metrics on {join_address(host, port)}: {why}; "
-                "choose another with --metrics-addr"
-            ) from error
+            raise listen_error("metrics", host, port, "--metrics-addr", error) from error
         log.info("metrics are served", address=join_address(host, port))
         yield
     finally:
         await runner.cleanup()
-
-
-def _parsed(address: str) -> tuple[str, int]:
-    try:
-        host, port = split_address(address, default_port=0)
-    except InvalidArgument:
-        port = 0
-    if not port:
-        raise InvalidArgument(
-            f"invalid --metrics-addr {address!r}: expected HOST:PORT with a port from 1 to 65535, "
-            "such as 127.0.0.1:9323"
-        )
-    return host, port
 
 
 def _application(daemon: MetricsSource) -> web.Application:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import http.server
 import os
 import socketserver
@@ -9,7 +11,9 @@ import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -146,9 +150,23 @@ def test_the_plan_of_a_host_comes_back_as_it_was_written(tmp_path: Path) -> None
 
 
 @pytest.mark.root
-def test_a_mount_that_the_machine_took_away_first_is_gone(tmp_path: Path) -> None:
-    mounts.unmount(str(tmp_path))
-    mounts.unmount(str(tmp_path / "none"))
+@pytest.mark.parametrize(
+    ("number", "is_error"), [(errno.EINVAL, False), (errno.ENOENT, False), (errno.EPERM, True)]
+)
+def test_unmounting_fails_unless_the_mount_is_already_gone(monkeypatch, number, is_error) -> None:
+    unmounted = []
+
+    def umount2(path: bytes, flags: int) -> int:
+        unmounted.append(path)
+        ctypes.set_errno(number)
+        return -1
+
+    monkeypatch.setattr(mounts, "_libc", SimpleNamespace(umount2=umount2))
+
+    with pytest.raises(PermissionError, match="/mnt/data") if is_error else nullcontext():
+        mounts.unmount("/mnt/data")
+
+    assert unmounted == [b"/mnt/data"]
 
 
 def test_a_host_that_does_not_start_says_why(tmp_path: Path) -> None:

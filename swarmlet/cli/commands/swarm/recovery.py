@@ -185,7 +185,7 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
                     f'{reason}. To start its services without it: "swarmlet volume release {volume}"'
                 )
             else:
-                missing.append(f"volume {spec.name}: {reason}\n  Run the command again when that is mended.")
+                missing.append(f"volume {spec.name}: {reason}\n  Run the command again when that is fixed.")
     return missing
 
 

@@ -39,6 +39,7 @@ from swarmlet.runtime.docker.api.connection import (
 )
 from swarmlet.runtime.docker.api.logs import framed_records, terminal_records, whole_lines
 from swarmlet.runtime.engine_address import engine_url
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import cancel
 
 CALLS_MAX: Final = 8
@@ -295,13 +296,13 @@ class Engine:
 
     async def _read_events(self) -> None:
         loop = asyncio.get_running_loop()
-        pause_seconds = _RECONNECT_SECONDS
+        backoff = Backoff(_RECONNECT_SECONDS, _RECONNECT_SECONDS_MAX)
         kinds = ["create", "start", "kill", "die", "destroy", "health_status"]
         filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
         while True:
             try:
                 async with self._stream("/events", {"filters": filters}) as response:
-                    pause_seconds = _RECONNECT_SECONDS
+                    backoff.reset()
                     self._has_events.set()
                     # Called by the loop, so that an exception in them does not end the stream.
                     loop.call_soon(self._connected, True)
@@ -314,8 +315,7 @@ class Engine:
                 _log.warning("no events from the engine", url=self.url, error=str(error))
             # The engine may come back with another version.
             self._version = None
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, _RECONNECT_SECONDS_MAX)
+            await asyncio.sleep(backoff.next_seconds())
 
 
 def _log_parameters(options: pb.LogOptions) -> dict[str, str | int]:

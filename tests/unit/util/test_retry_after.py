@@ -1,0 +1,31 @@
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+
+import pytest
+
+from swarmlet.util.retry_after import parse_retry_after
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("120", 120),
+        (" 0 ", 0),
+        ("Sun, 06 Nov 1994 08:49:37 GMT", 0),
+        ("Sun Nov  6 08:49:37 1994", 0),
+        ("", None),
+        ("soon", None),
+        ("-1", None),
+        ("Sun, 31 Nov 1994 08:49:37 GMT", None),
+    ],
+)
+def test_a_number_or_a_date_is_read_and_nothing_else(text, seconds):
+    assert parse_retry_after(text) == seconds
+
+
+def test_a_date_is_counted_from_now():
+    in_a_day = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
+
+    assert parse_retry_after(in_a_day) == pytest.approx(86400, abs=600)
