@@ -37,6 +37,11 @@ class VolumeKey(NamedTuple):
         return id_from("volume-claim", self.name, str(self.replica))
 
 
+def expected_node_id(hostname: str) -> str:
+    """Returns the node id in a claim for a host that has not joined yet. No node ever has it."""
+    return id_from("expected-node", hostname)
+
+
 def is_moving(claim: pb.VolumeClaim) -> bool:
     return pb.VOLUME_MOVE_STATE_NONE < claim.move.state < pb.VOLUME_MOVE_STATE_DONE
 

@@ -302,7 +302,11 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
 def _kept_networks(stack: Stack, state: State) -> Iterator[str]:
     for spec in stack.networks:
         current = state.networks.get(spec.name)
-        if current is not None and (changed := differences(spec, current.spec)):
+        changed = differences(spec, current.spec) if current is not None else []
+        # Any subnet suits a file that names none, such as the one that an imported network has kept.
+        if not spec.ipam_options.configs and "ipam_options" in changed:
+            changed.remove("ipam_options")
+        if changed:
             words = ", ".join(_IN_FILES[name] for name in changed)
             yield (
                 f"network {spec.name} keeps its settings, although the file changes some ({words}): "

@@ -124,9 +124,8 @@ def write_claim(
 
     Always writes, so that a concurrent change of the claim conflicts.
     """
-    spec = pb.VolumeClaimSpec(
-        name=key.name, replica=key.replica, node_id=node.id, hostname=tx.view.hostname(node.id)
-    )
+    hostname = node.description.hostname or tx.view.hostname(node.id)
+    spec = pb.VolumeClaimSpec(name=key.name, replica=key.replica, node_id=node.id, hostname=hostname)
     claim = tx.get(pb.VolumeClaim, key.claim_id)
     if claim is None:
         owner = owner or next(

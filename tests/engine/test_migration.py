@@ -1,4 +1,4 @@
-"""From a swarm of Docker's to one of ours, with the commands of the page about it."""
+"""`swarm import FILE` reads what a real Docker swarm prints of itself."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from swarmlet.api.networks import PREDEFINED_LABEL
 from tests.builders import a_network
-from tests.documentation import ROOT, blocks
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_desk
 
@@ -27,14 +26,24 @@ create="docker service create --quiet --detach --no-resolve-image --replicas 0"
 $create --name shop --network back --config motd shop:1
 $create --name exporter --network host exporter:1
 """
+EXPORT = """
+networks='{{range .Spec.TaskTemplate.Networks}}{{println .Target}}{{end}}'
+{
+  docker network inspect $({
+    docker network ls --quiet --no-trunc --filter driver=overlay
+    docker service inspect --format "$networks" $(docker service ls --quiet)
+  } | sort --unique)
+  docker config ls --quiet | xargs --no-run-if-empty docker config inspect
+  docker service inspect $(docker service ls --quiet)
+} >docker.json
+"""
 
 
 async def test_the_export_has_every_network_that_a_service_is_on(tmp_path: Path) -> None:
-    (export,) = (block for block in blocks(ROOT / "docs/how-to/migrate.md") if ">docker.json" in block.text)
     try:
         async with fresh_swarm(managers=1) as swarm:
             environment = {**os.environ, "DOCKER_HOST": swarm.hosts[0].machine.engine_url}
-            for script in (MAKE, export.text):
+            for script in (MAKE, EXPORT):
                 shell = ["sh", "-c", script]
                 await asyncio.to_thread(subprocess.run, shell, env=environment, cwd=tmp_path, check=True)
     except PeerMissing as reason:

@@ -2225,6 +2225,7 @@ class ClaimVolumeRequest(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    EXPECTED_HOSTNAME_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     name: _builtins.str
     replica: _builtins.int
@@ -2233,6 +2234,8 @@ class ClaimVolumeRequest(_message.Message):
     """A reference, as in GetNodeRequest."""
     force: _builtins.bool
     """Also if the volume is claimed for another node, only other nodes have it, or this copy is superseded."""
+    expected_hostname: _builtins.str
+    """In place of `node`: a host that has the volume, and is still to join. The claim then follows it."""
     def __init__(
         self,
         *,
@@ -2241,10 +2244,11 @@ class ClaimVolumeRequest(_message.Message):
         replica: _builtins.int = ...,
         node: _builtins.str = ...,
         force: _builtins.bool = ...,
+        expected_hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_hostname", b"expected_hostname", "force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sized
+from typing import Any
 
 import click
 
@@ -10,7 +11,12 @@ from swarmlet.cli import pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Command, Flag
 from swarmlet.cli.framework.completion import names
-from swarmlet.cli.framework.flags import advertise_flag, data_path_flag, kernel_settings_flag
+from swarmlet.cli.framework.flags import (
+    advertise_flag,
+    data_path_flag,
+    kernel_settings_flag,
+    leave_docker_flags,
+)
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import DURATION, parse_positive_duration
@@ -20,6 +26,7 @@ from swarmlet.cli.values import DURATION, parse_positive_duration
 @advertise_flag
 @data_path_flag
 @kernel_settings_flag
+@leave_docker_flags
 @click.option(
     "--role",
     type=Flag("string", Choice("role", "worker", "manager")),
@@ -28,11 +35,12 @@ from swarmlet.cli.values import DURATION, parse_positive_duration
 @click.pass_obj
 def add(
     options: GlobalOptions,
+    /,
     args: tuple[str, ...],
     advertise_addr: str | None,
     data_path_addr: str,
-    no_kernel_settings: bool,
     role: str | None,
+    **given: Any,
 ) -> None:
     """Install Swarmlet on hosts through ssh, and join them to the swarm
 
@@ -43,12 +51,18 @@ def add(
     A host with the name or address of a Down node replaces that node, and gets its labels and role.
     """
     from swarmlet.cli.commands.network.diagnose import diagnose
+    from swarmlet.cli.migration.move import requested_move
     from swarmlet.cli.provision.enroll import add_nodes
     from swarmlet.cli.provision.host import hosts_from
 
     hosts = hosts_from(args)
     request = join_request(hosts, advertise_addr, data_path_addr)
-    client = add_nodes(options, hosts, request, role=role or "", kernel_settings=not no_kernel_settings)
+    if move := requested_move(hosts, given):
+        client = move.add_node(options, request, role or "")
+        move.finish(client)
+    else:
+        kernel_settings = not given["no_kernel_settings"]
+        client = add_nodes(options, hosts, request, role=role or "", kernel_settings=kernel_settings)
     down = [node for node in client.find(pb.Node) if node.status.state == pb.NODE_STATE_DOWN]
     warn(
         f"WARNING: manager {node.description.hostname} is Down, and still counts for the majority. If it is "

@@ -116,7 +116,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "stack services": "shop",
     "swarm": "init",
     "swarm ca": "--rotate",
-    "swarm import": "docker.json",
+    "swarm import": "--dry-run ssh://root@192.0.2.10",
     "swarm init": "root@192.0.2.10",
     "swarm join": "--token-file token 192.0.2.10:2377",
     "swarm join-token": "worker",

@@ -48,6 +48,14 @@ data_path_flag = click.option(
 kernel_settings_flag = BoolFlag.option(
     "--no-kernel-settings", help="Leave modules and sysctls alone, as a host in a container must"
 )
+leave_docker_flags = together(
+    BoolFlag.option("--leave-docker-swarm", help="Move the host out of its Docker swarm, with its labels"),
+    click.option(
+        "--docker-manager",
+        metavar="user@host",
+        help="A manager of that Docker swarm, if the host is a worker (default: the one that was imported)",
+    ),
+)
 ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
 detach_flag = BoolFlag.option(
     "-d", "--detach", help="Exit immediately instead of waiting for the service to converge"

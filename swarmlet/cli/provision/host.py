@@ -123,7 +123,10 @@ class Host:
         """For a host that is to become a node. Raises StepFailed."""
         with self.step("check the host"):
             if self._facts.get("docker_swarm", "") not in ("", "inactive"):
-                raise CliError('its engine is part of a Docker swarm: run "docker swarm leave" there')
+                raise CliError(
+                    "its engine is part of a Docker swarm: move it with --leave-docker-swarm, or "
+                    'run "docker swarm leave" there'
+                )
             if not self._facts.get("engine") and not self._facts.get("apt"):
                 raise CliError("it has no Docker Engine, and no apt to install one with: install it")
 

@@ -12,6 +12,7 @@ from swarmlet.api.volumes import (
     VolumeKey,
     describe_mark,
     describe_volumes,
+    expected_node_id,
     is_moving,
     volume_names,
 )
@@ -59,6 +60,9 @@ class Volumes(ControlBase):
             view = transaction.view
             require_claims(view)
             check_not_moving(view, key.name)
+            if request.expected_hostname:
+                _claim_for_expected(transaction, key, request.expected_hostname)
+                return
             node = find_host(view, request.node, own_id=self.consensus.node_id)
             _check_claim(view, key, node, is_forced=request.force)
             elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
@@ -192,6 +196,22 @@ def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> li
         (others, f"the node has the {describe_volumes(others)}, which no task has to leave"),
     )
     return [sentence for names, sentence in sentences if names]
+
+
+def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:
+    """Claims a volume for a host that has not joined yet. Only another such claim is replaced."""
+    view, claim = transaction.view, claim_of(transaction.view, key)
+    if not NAME.fullmatch(hostname):
+        raise InvalidArgument(f"invalid hostname {hostname[:300]!r}")
+    if view.nodes.count("hostname", hostname):
+        raise FailedPrecondition(f"{hostname} has joined already: claim the volume for its node")
+    if claim is not None and claim.spec.node_id != expected_node_id(claim.spec.hostname):
+        raise FailedPrecondition(
+            f'volume {key.name} is claimed for {claim.spec.hostname}: "swarmlet volume release" ends that'
+        )
+    node = pb.Node(id=expected_node_id(hostname), description=pb.NodeDescription(hostname=hostname))
+    _check_claim(view, key, node, is_forced=True)
+    write_claim(transaction, key, node, has_data=True)
 
 
 def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:

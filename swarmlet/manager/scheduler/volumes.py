@@ -12,7 +12,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.volumes import SHARED, VolumeKey, describe_mark, is_moving
+from swarmlet.api.volumes import SHARED, VolumeKey, describe_mark, expected_node_id, is_moving
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
@@ -44,6 +44,8 @@ class Binding:
     """The only node for the task; empty if it may go to any."""
     waiting: str = ""
     """What the task says while that node cannot run it."""
+    is_expected: bool = False
+    """Whether that node has not joined yet."""
     preferred_id: str = ""
     """The node of a claim that was released."""
     problem: str = ""
@@ -112,6 +114,7 @@ class Bindings:
                 'bring them together with "swarmlet volume move"'
             )
         binding.node_id, binding.waiting = node_id, f"waits for {hostname}, which has its volume {key.name}"
+        binding.is_expected = node_id == expected_node_id(hostname)
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
         """`_locate`, once for all tasks of a service that share the volume."""

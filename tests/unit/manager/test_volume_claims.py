@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
-from swarmlet.api.volumes import VolumeKey
+from swarmlet.api.volumes import VolumeKey, expected_node_id
 from swarmlet.store.volumes import write_claim
 from tests.builders import GIB, a_node, a_service
 from tests.unit.manager.harness import Cluster
@@ -382,3 +382,16 @@ def test_named_mount_takes_the_place_of_an_unnamed_volume(cluster, level_4):
     start(cluster, a_user("db", "db"))
 
     assert inherited(cluster) == []
+
+
+def test_claim_for_a_host_that_is_still_to_join_keeps_an_unpinned_task_waiting(cluster):
+    has(cluster, "a", "data")
+    expected = pb.Node(id=expected_node_id("d"), description=pb.NodeDescription(hostname="d"))
+    cluster.commit(lambda tx: write_claim(tx, VolumeKey("data"), expected, has_data=True))
+    start(cluster, a_user(pin=None))
+    assert why(cluster) == "waits for d, which has its volume data (it has not joined yet)"
+
+    cluster.add(a_host("d", "data"))
+    cluster.run(5)
+
+    assert places(cluster) == ["d"]

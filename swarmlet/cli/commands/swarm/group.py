@@ -20,7 +20,12 @@ from swarmlet.cli.commands.swarm.restore import restore, resume
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.completion import files, words
-from swarmlet.cli.framework.flags import advertise_flag, data_path_flag, kernel_settings_flag
+from swarmlet.cli.framework.flags import (
+    advertise_flag,
+    data_path_flag,
+    kernel_settings_flag,
+    leave_docker_flags,
+)
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.values import (
@@ -102,6 +107,7 @@ def swarm() -> None:
 @BoolFlag.option("--force-new-cluster", help="Force create a new cluster from current state")
 @click.option("--context", metavar="string", help="Name of the context for USER@HOST (default: the host's)")
 @kernel_settings_flag
+@leave_docker_flags
 @click.pass_obj
 def init(
     options: GlobalOptions,
@@ -118,6 +124,8 @@ def init(
     """
     if not args and (given["context"] or given["no_kernel_settings"]):
         raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
+    if not args and (given["leave_docker_swarm"] or given["docker_manager"]):
+        raise CliError("--leave-docker-swarm and --docker-manager are for a host to move: give USER@HOST")
     certificate, key = read_root(given["ca_cert"], given["ca_key"])
     request = pb.SwarmInitRequest(
         advertise_addr=advertise_addr or "",
@@ -139,7 +147,7 @@ def init(
         acme=pb.ACMEConfig(**acme_changes(given)),
     )
     if args:
-        _init_host(options, args[0], request, given["context"], not given["no_kernel_settings"])
+        _init_host(options, args[0], request, given)
         return
     client = options.of_one_node().connect()
     response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
@@ -157,9 +165,10 @@ def init(
 
 
 def _init_host(
-    options: GlobalOptions, text: str, request: pb.SwarmInitRequest, name: str | None, kernel_settings: bool
+    options: GlobalOptions, text: str, request: pb.SwarmInitRequest, given: dict[str, Any]
 ) -> None:
     from swarmlet.cli.commands.context import select
+    from swarmlet.cli.migration.move import requested_move
     from swarmlet.cli.provision.enroll import init_swarm
     from swarmlet.cli.provision.host import hosts_from
 
@@ -167,12 +176,18 @@ def _init_host(
     if request.force_new_cluster:
         command = f"swarmlet -H {host.destination.url} swarm init --force-new-cluster"
         raise CliError(f'--force-new-cluster installs nothing: run "{command}"')
-    name = name or options.context
-    client, name = init_swarm(options, host, request, name=name, kernel_settings=kernel_settings)
+    name, kernel_settings = given["context"] or options.context, not given["no_kernel_settings"]
+    if move := requested_move([host], given):
+        client, name = move.init_swarm(options, request, name)
+    else:
+        client, name = init_swarm(options, host, request, name=name, kernel_settings=kernel_settings)
     if request.auto_lock and (key := get_unlock_key(client)):
         click.echo(f"\n{how_to_unlock(key)}\n")
     select(name)
-    click.echo('To add hosts, run "swarmlet node add [--role manager] USER@HOST...".')
+    if move:
+        move.finish(client)
+    else:
+        click.echo('To add hosts, run "swarmlet node add [--role manager] USER@HOST...".')
 
 
 def _print_join_command(role: str, token: str, address: str) -> None:
@@ -457,23 +472,42 @@ swarm.add_command(restore)
 swarm.add_command(resume)
 
 
-@swarm.command("import", usage="[OPTIONS] FILE|-", completes=files)
+@swarm.command("import", usage="[OPTIONS] ssh://USER@HOST|FILE|-", completes=files)
+@BoolFlag.option("--dry-run", help="Only list what would be imported, and what would not; needs no swarm")
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to swarm agents")
 @click.pass_obj
-def import_docker(options: GlobalOptions, args: tuple[str, ...], with_registry_auth: bool) -> None:
-    """Create the networks, configs and services of a Docker swarm
+def import_docker(
+    options: GlobalOptions, args: tuple[str, ...], dry_run: bool, with_registry_auth: bool
+) -> None:
+    """Create the services, networks, configs and secrets of a Docker swarm
 
-    FILE has what "docker network inspect", "docker config inspect" and "docker service inspect" print of
-    them, one after the other. What has its name here already stays as it is. The secrets that services
-    use must be there: Docker does not tell their data.
+    HOST is a manager of that swarm, which keeps running. Services with data wait until their hosts have
+    moved, by "node add --leave-docker-swarm". What has its name here already stays as it is.
+
+    FILE has what "docker network inspect", "docker config inspect" and "docker service inspect" print, one
+    after the other. Its services start at once, and their secrets must be there.
     """
     from swarmlet.cli.commands.swarm.docker_import import read, recreate
 
+    if args[0].startswith("ssh://"):
+        from swarmlet.cli.migration import importer
+        from swarmlet.cli.migration.engine import Engine
+        from swarmlet.cli.provision.host import hosts_from
+
+        manager = Engine(*hosts_from(args))
+        if dry_run:
+            importer.preview_import(manager)
+        else:
+            importer.import_swarm(options.connect(), manager, with_registry_auth=with_registry_auth)
+        return
+    if dry_run:
+        raise CliError("--dry-run needs a manager of the Docker swarm: give ssh://USER@HOST")
     try:
         with click.open_file(args[0], "rb") as file:
             found = read(decode(file.read(), args[0]))
     except (OSError, ValueError) as error:
-        raise CliError(f"cannot read {args[0]}: {error}") from None
+        advice = f"; for a host, give ssh://{args[0]}" if "@" in args[0] else ""
+        raise CliError(f"cannot read {args[0]}: {error}{advice}") from None
     client = options.connect()
     recreate(client, found, with_registry_auth=with_registry_auth)
 

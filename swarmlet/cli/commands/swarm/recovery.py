@@ -8,7 +8,7 @@ never replaces data that services have written since.
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
 from functools import partial
@@ -17,8 +17,6 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job
-from swarmlet.api.taskstate import is_desired
 from swarmlet.api.volumes import SHARED, is_moving, local_mounts, volume_names
 from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
 from swarmlet.cli.client import Client
@@ -32,6 +30,7 @@ from swarmlet.cli.provision.host import Host, Refused
 from swarmlet.cli.provision.repository import Repository
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
+from swarmlet.cli.wait.stalled import not_running
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
@@ -221,7 +220,7 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     deadline = time.monotonic() + timeout_seconds
     shown: set[str] = set()
     while True:
-        stalled = sorted(_not_running(client).items())
+        stalled = sorted(not_running(client).items())
         reasons = [
             f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, task in stalled
         ]
@@ -235,20 +234,3 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
         warn(reason for reason in reasons if reason not in shown and TASKS_HELD not in reason)
         shown.update(reasons)
         time.sleep(_POLL_SECONDS)
-
-
-def _not_running(client: Client) -> dict[str, pb.Task | None]:
-    """Returns the services that lack tasks, each with the task that best says why."""
-    tasks_of = defaultdict(list)
-    for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):
-        if not task.one_off:
-            tasks_of[task.service_id].append(task)
-    stalled = {}
-    for service in client.find(pb.Service, status=True):
-        tasks, status = tasks_of[service.id], service.service_status
-        waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
-        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and not waiting
-        if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
-            failed = [task for task in tasks if task.status.err]
-            stalled[service.spec.name] = next(reversed(failed or waiting), None)
-    return stalled

@@ -143,3 +143,17 @@ async def test_draining_and_removing_a_node_name_its_volumes():
     for pinned, unpinned in (drained.warnings, removed.warnings):
         assert pinned.startswith("the node has the pinned volume logs, whose tasks wait")
         assert unpinned == "the node has the volume data, whose tasks start elsewhere without their data"
+
+
+async def test_claim_for_a_host_that_is_still_to_join_replaces_only_another_such_claim():
+    desk = desk_with()
+
+    await claim(desk, "", expected_hostname="first")
+    await claim(desk, "", expected_hostname="second")
+    assert ("data", "second", False, True, []) in await listed(desk)
+    await claim(desk, "a", force=True)
+
+    with pytest.raises(FailedPrecondition, match="is claimed for a"):
+        await claim(desk, "", expected_hostname="second")
+    with pytest.raises(FailedPrecondition, match="a has joined already"):
+        await claim(desk, "", "other", expected_hostname="a")

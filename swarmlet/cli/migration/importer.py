@@ -1,0 +1,165 @@
+"""Carries out a plan in the swarm, and keeps services with data waiting for the hosts that have it.
+
+Most wait by a claim for a host that has not joined yet. The others have one constraint for each such host,
+which no node meets, and which the host's move removes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from functools import partial
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.volumes import expected_node_id
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, fail_with, failures_of
+from swarmlet.cli.migration import objects
+from swarmlet.cli.migration.engine import Engine
+from swarmlet.cli.migration.plan import Plan, make_plan
+from swarmlet.cli.migration.secrets import read_secrets
+from swarmlet.cli.migration.source import DockerSwarm, hostname_of, read_swarm
+from swarmlet.cli.requests import kind_of, warn
+
+MANAGER_LABEL = "swarmlet.docker-manager"
+"""The swarm's label with the [user@]host[:port] that it was imported from, until Docker's last host moves."""
+_HOLD = "node.labels.swarmlet.waits-for=="
+
+
+def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -> None:
+    """Imports what the swarm does not have yet. Raises CliError."""
+    with manager.host.step("read Docker's swarm"):
+        swarm = read_swarm(manager)
+    check_hostnames(client, swarm)
+    with manager.host.step("read the secrets"):
+        known = {secret.spec.name for secret in client.find(pb.Secret)}
+        read_secrets(manager, [each for each in swarm.secrets if each["Spec"]["Name"] not in known])
+        plan = make_plan(swarm)
+    client.update(pb.Cluster, None, lambda it: it.spec.labels.update({MANAGER_LABEL: str(manager.host)}))
+    apply_plan(client, plan, with_registry_auth=with_registry_auth)
+    if remaining := sorted(set(map(hostname_of, swarm.nodes)) - joined_hosts(client).keys()):
+        command = "swarmlet node add --leave-docker-swarm USER@HOST"
+        click.echo(f'To move {", ".join(remaining)}, run "{command}" for each.')
+
+
+def apply_plan(client: Client, plan: Plan, *, with_registry_auth: bool) -> None:
+    """Claims the volumes, and then creates the objects. Raises CliError."""
+    update_waiting(client, plan)
+    joined = joined_hosts(client)
+    for spec in plan.specs.services:
+        if spec.name in plan.held:
+            _hold(spec, plan.hosts[spec.name] - joined.keys())
+    errors = objects.create_missing(client, plan.specs, with_registry_auth=with_registry_auth)
+    _show_waiting(plan, joined)
+    warn(plan.changes, "WARNING: ")
+    existing = existing_objects(client)
+    errors += [problem for problem in plan.problems if problem.partition(":")[0] not in existing]
+    fail_with(errors)
+
+
+def preview_import(manager: Engine) -> None:
+    """Prints what an import would do, and changes nothing. Raises CliError with what it would refuse."""
+    with manager.host.step("read Docker's swarm"):
+        plan = make_plan(read_swarm(manager))
+    for spec in plan.specs:
+        click.echo(f"Would create {kind_of(spec)} {spec.name}")
+    for key, hostname in sorted(plan.claims.items()):
+        click.echo(f"Would claim volume {key.name} on {hostname}")
+    _show_waiting(plan, ())
+    if plan.changes:
+        click.echo("\n- ".join(["Would not carry over as it is:", *plan.changes]))
+    if plan.problems:
+        raise CliError("\n- ".join(["Cannot be imported:", *plan.problems]))
+    if not plan.changes:
+        click.echo("Everything would carry over.")
+
+
+def update_waiting(client: Client, plan: Plan) -> None:
+    """Points claims and constraints at the hosts where Docker has the data now. Raises CliError."""
+    joined = joined_hosts(client)
+    claims = (copy.claim.spec for copy in client.find(pb.Volume) if copy.HasField("claim"))
+    current = {(claim.name, claim.replica): claim for claim in claims}
+    requests = []
+    for key, hostname in sorted(plan.claims.items()):
+        request = pb.ClaimVolumeRequest(name=key.name, replica=key.replica)
+        claim = current.get(key)
+        if hostname not in joined and (claim is None or claim.hostname != hostname):
+            request.expected_hostname = hostname
+            requests.append(request)
+        elif hostname in joined and (claim is None or _awaits_another(claim, hostname)):
+            request.node, request.force = joined[hostname], True
+            requests.append(request)
+    fail_with(failures_of(partial(_claim, client), requests))
+    for service in client.find(pb.Service):
+        if awaited := awaited_hosts(service.spec):
+            _update_hold(client, service, plan.hosts.get(service.spec.name, awaited) - joined.keys())
+
+
+def release_services(client: Client, hostname: str) -> None:
+    """Removes the constraints by which services wait for the host. Raises CliError."""
+    for service in client.find(pb.Service):
+        _update_hold(client, service, awaited_hosts(service.spec) - {hostname})
+
+
+def awaited_hosts(spec: pb.ServiceSpec) -> set[str]:
+    """Returns the hosts that a service waits for by its constraints."""
+    constraints = spec.task_template.placement.constraints
+    return {each.removeprefix(_HOLD) for each in constraints if each.startswith(_HOLD)}
+
+
+def joined_hosts(client: Client) -> dict[str, str]:
+    """Returns the ids of the swarm's nodes by hostname."""
+    return {node.description.hostname: node.id for node in client.find(pb.Node)}
+
+
+def existing_objects(client: Client) -> set[str]:
+    """Returns the kind and name of each object that an import creates: "service shop_db"."""
+    found: Iterable[pb.Network | pb.Secret | pb.Config | pb.Service]
+    found = [
+        *client.find(pb.Network),
+        *client.find(pb.Secret),
+        *client.find(pb.Config),
+        *client.find(pb.Service),
+    ]
+    return {f"{kind_of(each.spec)} {each.spec.name}" for each in found}
+
+
+def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
+    """Raises CliError unless hostnames tell the hosts apart, as claims and constraints rely on that."""
+    joined = joined_hosts(client)
+    seen = set()
+    for node in swarm.nodes:
+        # A host that has moved is drained, and Docker takes a while to see that it is gone.
+        if node["Status"]["State"] == "ready" and node["Spec"]["Availability"] != "drain":
+            if (name := hostname_of(node)) in seen or name in joined:
+                raise CliError(f"two hosts have the name {name}, and one is in Docker's swarm: rename one")
+            seen.add(name)
+
+
+def _awaits_another(claim: pb.VolumeClaimSpec, hostname: str) -> bool:
+    return claim.hostname != hostname and claim.node_id == expected_node_id(claim.hostname)
+
+
+def _claim(client: Client, request: pb.ClaimVolumeRequest) -> None:
+    try:
+        client.write(client.control.ClaimVolume, request)
+    except CliError as error:
+        raise CliError(f"failed to claim volume {request.name}: {error}") from None
+
+
+def _update_hold(client: Client, service: pb.Service, hosts: Collection[str]) -> None:
+    if awaited_hosts(service.spec) != set(hosts):
+        client.update(pb.Service, service.id, lambda current: _hold(current.spec, hosts))
+
+
+def _hold(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
+    constraints = spec.task_template.placement.constraints
+    own: Sequence[str] = [each for each in constraints if not each.startswith(_HOLD)]
+    constraints[:] = [*own, *(_HOLD + hostname for hostname in sorted(hosts))]
+
+
+def _show_waiting(plan: Plan, joined: Collection[str]) -> None:
+    for name, hosts in sorted(plan.hosts.items()):
+        if awaited := sorted(hosts.difference(joined)):
+            click.echo(f"Service {name} has data, and starts after the move of {', '.join(awaited)}")

@@ -1,0 +1,27 @@
+"""Finds the services that do not run, for commands that wait for a whole swarm."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from swarmlet.api import pb
+from swarmlet.api.jobs import is_job
+from swarmlet.api.taskstate import is_desired
+from swarmlet.cli.client import Client
+
+
+def not_running(client: Client) -> dict[str, pb.Task | None]:
+    """Returns the services that lack tasks, each with the task that best says why."""
+    tasks_of = defaultdict(list)
+    for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):
+        if not task.one_off:
+            tasks_of[task.service_id].append(task)
+    stalled = {}
+    for service in client.find(pb.Service, status=True):
+        tasks, status = tasks_of[service.id], service.service_status
+        waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
+        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and not waiting
+        if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
+            failed = [task for task in tasks if task.status.err]
+            stalled[service.spec.name] = next(reversed(failed or waiting), None)
+    return stalled

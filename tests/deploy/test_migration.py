@@ -1,0 +1,238 @@
+"""docs/how-to/migrate.md: a real Docker swarm becomes one of Swarmlet, while its database is written to.
+
+Every command is killed in the middle at least once. The tests run in order. The database publishes its port
+in host mode, as Docker's routing mesh needs IPVS in this machine's kernel.
+"""
+
+import base64
+import json
+import subprocess
+import urllib.request
+from contextlib import suppress
+
+import pytest
+
+from tests.deploy.laptop import SHARED_KERNEL, client_of
+from tests.deploy.machines import machines_in_memory
+from tests.deploy.site import until, why_not
+from tests.engine.engine import EngineMissing
+from tests.network import postgres
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
+
+HOSTS, SINGLE = ("host1", "host2", "host3"), "single4"
+IMAGE = "swarmlet.invalid/shop:1"
+SECRET = "c0rrect-h0rse-battery"
+STACK = f"""
+version: "3.8"
+services:
+  db:
+    image: {IMAGE}
+    command: [/start]
+    user: "70:70"
+    stop_signal: SIGINT
+    ports: [{{published: {postgres.PORT}, target: 5432, mode: host}}]
+    volumes: ["data:/data"]
+    deploy: {{placement: {{constraints: [node.labels.disk==ssd]}}}}
+  web:
+    image: {IMAGE}
+    command: busybox httpd -f -p 80 -h /www
+    stop_grace_period: 1s
+    ports: ["8080:80"]
+    secrets: [{{source: key, target: /www/key}}]
+    configs: [{{source: motd, target: /www/motd}}]
+    deploy: {{replicas: 2}}
+  files:
+    image: {IMAGE}
+    command: sh -c 'echo note >/unnamed/note; sleep 3600'
+    stop_grace_period: 1s
+    volumes: ["/srv:/files", "/unnamed"]
+    deploy: {{placement: {{constraints: [node.labels.role==files]}}}}
+volumes: {{data: {{}}}}
+secrets: {{key: {{file: key}}}}
+configs: {{motd: {{file: motd}}}}
+"""
+FILES = {"shop.yml": STACK, "key": SECRET, "motd": "hello"}
+MOVE = f"{SHARED_KERNEL} --leave-docker-swarm"
+
+
+@pytest.fixture(scope="module")
+def client():
+    if reason := why_not("sshd", "ssh", "dockerd", "docker"):
+        pytest.skip(reason)
+    with machines_in_memory() as machines, client_of(machines) as client:
+        try:
+            postgres.write_image(client.directory / "shop.tar")
+        except EngineMissing as reason:
+            pytest.skip(str(reason))
+        for name, text in FILES.items():
+            (client.directory / name).write_text(text)
+        yield client
+
+
+@pytest.fixture(scope="module")
+def writer(client):
+    """Writes to the database of Docker's swarm of three managers, wherever that answers."""
+    start_docker_swarm(client, HOSTS)
+    client.sh("host1", "docker node update --label-add disk=ssd host2")
+    client.sh("host1", "docker node update --label-add role=files host3")
+    deploy(client, "host1")
+    with postgres.Writer(map(client.machines.address, HOSTS)) as writer:
+        wait_for_rows(writer)
+        # From now on both swarms could start the database on any host, with an empty volume.
+        client.sh("host1", "for each in host1 host3; do docker node update --label-add disk=ssd $each; done")
+        yield writer
+
+
+def start_docker_swarm(client, names):
+    client.boot(*names)
+    for name in names:
+        client.sh(name, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf")
+        client.sh(name, "systemctl enable --now docker")
+        client.sh(name, f"docker import - {IMAGE}", (client.directory / "shop.tar").read_bytes())
+    first = client.machines.address(names[0])
+    client.sh(names[0], f"docker swarm init --advertise-addr {first} --dispatcher-heartbeat 20s")
+    token = client.sh(names[0], "docker swarm join-token -q manager")
+    for name in names[1:]:
+        client.sh(name, f"docker swarm join --token {token} {first}")
+
+
+def deploy(client, name):
+    for file, text in FILES.items():
+        client.sh(name, f"cat >/tmp/{file}", text.encode())
+    client.sh(name, "cd /tmp; docker stack deploy --resolve-image never -c shop.yml shop; rm key")
+    until(lambda: "0/" not in client.sh(name, "docker service ls"), "Docker's tasks", timeout=300, pause=2)
+
+
+def wait_for_rows(writer):
+    before = len(writer.acknowledged)
+    until(lambda: len(writer.acknowledged) > before + 5, "new rows", timeout=300)
+
+
+def interrupt(client, line, *texts):
+    """Runs the command once for each text, and kills it when it prints that."""
+    for text in texts:
+        with client.start(line) as command:
+            seen = []
+            assert any(seen.append(each) or text in each for each in command.stdout), "".join(seen)
+            command.kill()
+
+
+def host(client, name):
+    return f"root@{client.machines.address(name)}"
+
+
+def get(client, name, path):
+    with suppress(OSError):
+        url = f"http://{client.machines.address(name)}:8080/{path}"
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5) as response:
+            return response.read().decode()
+    return ""
+
+
+def hosts_with_data(client):
+    return [name for name in HOSTS if "shop_data" in client.sh(name, "docker volume ls -q")]
+
+
+def files_with_secret(client, name):
+    """Searches everything that the machine has written to its disk, in plain text and base64."""
+    patterns = ["-e", SECRET, "-e", base64.b64encode(SECRET.encode()).decode()]
+    disk = [client.machines.directory / name / part for part in ("changes", "docker", "containerd")]
+    return subprocess.run(["grep", "-rlF", "-D", "skip", *patterns, *disk], capture_output=True).stdout
+
+
+def test_a_dry_run_needs_no_swarm_and_lists_what_would_not_carry_over(client, writer):
+    output = client.swarmlet(f"swarm import --dry-run ssh://{host(client, 'host3')}")
+
+    assert "Would claim volume shop_data on host2" in output
+    assert "- service shop_files gets an empty volume at /unnamed" in output
+
+
+def test_the_first_host_leaves_dockers_swarm_working(client, writer):
+    command = f"swarm init {MOVE} --dispatcher-heartbeat 10s {host(client, 'host1')}"
+    interrupt(client, command, "draining", "demoting", "left Docker's swarm")
+
+    client.swarmlet(command)
+
+    assert "host1" in client.swarmlet("node ls --filter node.label=disk=ssd")
+    client.sh("host3", "docker node update --label-add quorum=yes host3")
+    wait_for_rows(writer)
+
+
+def test_imported_services_with_data_wait_for_their_hosts(client, writer):
+    command = f"swarm import ssh://{host(client, 'host3')}"
+    with client.start(command) as interrupted:
+        until(lambda: "reader" in client.sh("host3", "docker service ls"), "the reader", pause=0.05)
+        interrupted.kill()
+    interrupt(client, command, "Created network")
+
+    output = client.swarmlet(command)
+
+    until(lambda: get(client, "host1", "key") == SECRET, "the secret is served", timeout=180)
+    assert get(client, "host1", "motd") == "hello" and SECRET not in output
+    assert "waits for host2" in client.swarmlet("service ps --no-trunc shop_db")
+    assert "reader" not in client.sh("host3", "docker service ls; docker image ls; docker ps -a")
+    assert hosts_with_data(client) == ["host2"]
+
+
+def test_the_database_moves_with_its_host(client, writer):
+    command = f"node add {MOVE} {host(client, 'host2')}"
+    interrupt(client, command, "stopping shop_db", "demoting", "joined the swarm")
+
+    output = client.swarmlet(command)
+
+    assert "Now running in Swarmlet: shop_db" in output
+    wait_for_rows(writer)
+    assert "0/0" in client.sh("host3", "docker service ls --filter name=shop_db")
+    client.sh("host3", "docker node update --label-rm quorum host3")
+    assert hosts_with_data(client) == ["host2"]
+
+
+def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer):
+    command = f"node add {MOVE} {host(client, 'host3')}"
+    interrupt(client, command, "draining", "left Docker's swarm")
+
+    output = client.swarmlet(command)
+
+    assert "all services run in Swarmlet" in output
+    acknowledged = set(writer.acknowledged)
+    database = postgres.Writer([client.machines.address("host2")])
+    assert acknowledged <= set(map(int, database.query("select n from rows").split()))
+    assert hosts_with_data(client) == ["host2"]
+    nodes = client.swarmlet("node ls --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}'")
+    assert nodes.replace("Leader", "Reachable").splitlines() == [f"{name} Active Reachable" for name in HOSTS]
+    assert client.sh("host3", "cat /var/lib/docker/volumes/*/_data/note").startswith("note\nnote")
+    for name in HOSTS:
+        assert get(client, name, "key") == SECRET
+        assert not files_with_secret(client, name)
+        assert SECRET not in client.sh(name, "journalctl -a")
+
+
+def test_deploying_the_same_file_changes_nothing(client, writer):
+    inspect = "service inspect shop_db shop_web shop_files"
+    before = [each["Version"] for each in json.loads(client.swarmlet(inspect))]
+
+    output = client.swarmlet("stack deploy --resolve-image changed -c shop.yml shop")
+
+    assert [each["Version"] for each in json.loads(client.swarmlet(inspect))] == before
+    assert "keeps its settings" not in output
+
+
+def test_a_docker_swarm_of_one_host_moves_in_one_command(client):
+    with suppress(KeyError):
+        client.machines.power_off(HOSTS)
+    start_docker_swarm(client, [SINGLE])
+    client.sh(SINGLE, f"docker node update --label-add disk=ssd --label-add role=files {SINGLE}")
+    deploy(client, SINGLE)
+    command = f"swarm init {MOVE} {host(client, SINGLE)}"
+
+    with postgres.Writer([client.machines.address(SINGLE)]) as writer:
+        wait_for_rows(writer)
+        interrupt(client, command, "stopping shop_db", "left Docker's swarm", "Created secret")
+        output = client.swarmlet(command)
+        wait_for_rows(writer)
+
+    assert "all services run in Swarmlet" in output
+    assert writer.acknowledged <= set(map(int, writer.query("select n from rows").split()))
+    assert get(client, SINGLE, "key") == SECRET
+    assert not files_with_secret(client, SINGLE) and "docker-swarm" not in client.sh(SINGLE, "ls /run")
