@@ -82,6 +82,11 @@ def written_volumes(spec: pb.TaskSpec) -> list[str]:
     return sorted({mount.source for mount in local_mounts(spec) if not mount.read_only})
 
 
+def volume_argument(claim: pb.VolumeClaimSpec) -> str:
+    """Returns how the commands of `volume` name a claimed volume, for example "--replica 2 data"."""
+    return claim.name if claim.replica == SHARED else f"--replica {claim.replica} {claim.name}"
+
+
 def describe_volumes(names: Collection[str]) -> str:
     """For example "volumes data, logs"."""
     shown = sorted(names)[:_NAMES_MAX]

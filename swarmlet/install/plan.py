@@ -37,6 +37,7 @@ from swarmlet.transport.local_socket import failure_beside
 from swarmlet.util.files import replace_file
 
 SHARE: Final = Path("/usr/local/share")
+_RELEASES: Final = Path("/opt/swarmlet")
 _MODULES: Final = Path("/etc/modules-load.d/swarmlet.conf")
 _SYSCTL: Final = Path("/etc/sysctl.d/60-swarmlet.conf")
 _OF_EARLIER_RELEASES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
@@ -142,7 +143,7 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
         plan.warnings.append(
             f"the engine needs {_FORWARDING_SETTING.strip()} at boot: set it in /etc/sysctl.d"
         )
-    kept = [path for path in (flags.state_dir, SETTINGS) if path.exists() and path not in files]
+    kept = [path for path in (flags.state_dir, SETTINGS, _RELEASES) if path.exists() and path not in files]
     plan.notes += [f"Kept {path}" for path in kept]
     return plan
 

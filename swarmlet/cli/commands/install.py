@@ -69,7 +69,8 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
 def uninstall(dry_run: bool, force: bool) -> None:
     """Stop the daemon, and remove what install set up
 
-    After --as-docker, the engine is restarted at its own socket. The state directory stays.
+    After --as-docker, the engine is restarted at its own socket. The state directory and /opt/swarmlet
+    stay; "node rm --uninstall" also removes the latter.
     """
     from swarmlet.cli.commands.manpages import manual_files
     from swarmlet.install.plan import plan_uninstall

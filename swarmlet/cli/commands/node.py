@@ -9,14 +9,14 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
-from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
-from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
+from swarmlet.cli.errors import CliError, DaemonError, fail_with, failures_of, for_each
+from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
 from swarmlet.cli.requests import availability_of, filters_of, print_each, warn
-from swarmlet.cli.values import natural_key
+from swarmlet.cli.values import DURATION, natural_key, parse_positive_duration
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
@@ -234,13 +234,41 @@ def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, 
 
 @node.command("rm", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
 @BoolFlag.option("-f", "--force", help="Force remove a node from the swarm")
+@BoolFlag.option(
+    "--uninstall", help="Undo node add: drain, demote, leave, and uninstall Swarmlet through ssh"
+)
+@click.option(
+    "--wait-timeout",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    help="With --uninstall: how long to wait for tasks to move (default 5m0s)",
+)
 @click.pass_obj
-def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
-    """Remove one or more nodes from the swarm"""
+def rm(
+    options: GlobalOptions, args: tuple[str, ...], force: bool, uninstall: bool, wait_timeout: int | None
+) -> None:
+    """Remove one or more nodes from the swarm
+
+    With --uninstall the node may be running, or a manager, and may be named as USER@HOST. That refuses if the
+    managers' majority needs the node, and without --force if a pinned volume or a service does. If it is
+    interrupted, run it again.
+    """
+    if uninstall:
+        from swarmlet.cli.provision.remove import Settings, remove_nodes
+
+        remove_nodes(options, args, Settings(force, 300.0 if wait_timeout is None else wait_timeout / 1e9))
+        return
+    if wait_timeout is not None:
+        raise CliError("--wait-timeout needs --uninstall")
     client = options.connect()
 
     def remove(reference: str) -> None:
-        response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
+        try:
+            response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
+        except DaemonError as error:
+            if error.code.name != "FAILED_PRECONDITION":
+                raise
+            command = f"swarmlet node rm --uninstall {reference}"
+            raise CliError(f'{error}\n"{command}" drains, demotes, uninstalls and removes it.') from None
         warn(response.warnings, f"WARNING: {reference}: ")
 
     print_each(args, remove)

@@ -51,7 +51,7 @@ def init_swarm(
             )
         if host.membership is None and before not in ([], [url]):
             raise Refused(f'the context "{name}" has other hosts: name a new one with --context')
-        _check_state(host)
+        check_state(host)
     if host.membership is None:
         host.check_new()
         host.install(kernel_settings=kernel_settings)
@@ -204,7 +204,8 @@ def _log_in(host: Host) -> None:
         session.share(host.destination)
 
 
-def _check_state(host: Host) -> None:
+def check_state(host: Host) -> None:
+    """Raises CliError if the checked host is in a swarm, and cannot say in which."""
     if host.membership is not None and host.membership.state == "unknown":
         raise CliError('it is part of a swarm, but its daemon does not answer: see "journalctl -u swarmlet"')
     if host.membership is not None and host.membership.state == "locked":
@@ -215,7 +216,7 @@ def _check_member(client: Client, host: Host, cluster_id: str, role: str) -> Non
     assert host.membership is not None
     leave = f'"swarmlet -H {host.destination.url} swarm leave'
     with host.step("check the host"):
-        _check_state(host)
+        check_state(host)
         if host.membership.cluster_id != cluster_id:
             raise Refused(f'it is part of another swarm. To take it out of that one, run {leave}"')
         try:

@@ -174,6 +174,12 @@ class Host:
             if not self.login.is_root and "changed" in self._run("admit", self.login.user):
                 self.say(f"added {self.login.user} to the group swarmlet")
 
+    def uninstall(self, *, force: bool) -> None:
+        """Runs `system uninstall`, and removes the releases. Raises StepFailed."""
+        with self.step("uninstall Swarmlet"):
+            kept = self._run("uninstall", *["--force"] * force)["kept"].split()
+        self.say(f"uninstalled Swarmlet; kept {', '.join([*kept, 'the engine with its images and volumes'])}")
+
     def pull(self, image: str) -> None:
         """Pulls the image unless the engine has it. Raises CliError."""
         self._run("pull", image)

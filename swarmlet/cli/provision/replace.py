@@ -13,7 +13,7 @@ from contextlib import suppress
 from swarmlet.api import pb
 from swarmlet.api.departure import is_silent
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.volumes import SHARED, describe_volumes
+from swarmlet.api.volumes import describe_volumes, volume_argument
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.provision.host import Host, Refused
@@ -142,8 +142,7 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
     name, present = successor.description.hostname, set(successor.description.volumes.names)
     notes, unclaimed = [], []
     for volume in volumes:
-        replica = volume.claim.spec.replica
-        argument = volume.name if replica == SHARED else f"--replica {replica} {volume.name}"
+        argument = volume_argument(volume.claim.spec)
         if not volume.HasField("claim"):
             unclaimed += [volume.name] * (volume.name not in present and not volume.HasField("superseded"))
         elif volume.name not in present:

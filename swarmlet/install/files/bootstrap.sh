@@ -148,6 +148,22 @@ end_boot() {
   fi
 }
 
+# [FLAG...]: undoes `activate` and `prepare`, and reports what is left.
+uninstall() {
+  lock
+  # After an interrupted run the link in the PATH may be gone.
+  program=$base/current/bin/swarmlet
+  [ -x "$program" ] || program=$(command -v swarmlet || true)
+  if [ -n "$program" ]; then
+    output=$("$program" system uninstall "$@")
+  fi
+  rm -f "$base/current"
+  rm -rf "$base/releases" "$base/lock"
+  rmdir --ignore-fail-on-non-empty "$base"
+  named=$(echo "${output:-}" | sed -n 's/^Kept //p')
+  report kept "$(ls -d $named /var/lib/swarmlet "$base" 2>/dev/null | uniq | tr '\n' ' ')"
+}
+
 # IMAGE
 pull() {
   docker image inspect "$1" >/dev/null 2>&1 || quietly docker pull "$1"

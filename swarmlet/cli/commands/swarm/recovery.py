@@ -17,7 +17,7 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import SHARED, is_moving, local_mounts, volume_names
+from swarmlet.api.volumes import SHARED, is_moving, local_mounts, volume_argument, volume_names
 from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
@@ -173,7 +173,7 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
     for spec in (claim.spec for claim in _lost_claims(client)):
         if (spec.name, spec.replica) in restored:
             continue
-        volume = spec.name if spec.replica == SHARED else f"--replica {spec.replica} {spec.name}"
+        volume = volume_argument(spec)
         try:
             result = restore_volume(client, _request(spec, at))
             restored |= {(name, SHARED) for name in result.volumes if name != spec.name}

@@ -1,0 +1,147 @@
+"""`node rm --uninstall`."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.volumes import VolumeKey
+from swarmlet.cli import contexts
+from swarmlet.store.volumes import write_claim
+from tests.builders import a_service, a_task
+from tests.unit.cli.provisioning import WORKER, Interrupted, Server
+
+TWO = ["node1 10.0.0.1 votes", "node2 10.0.0.2 votes"]
+
+
+@pytest.fixture
+def third(servers):
+    servers.node(1), servers.node(2)
+    return servers.node(3)
+
+
+def refusal_of(servers, line):
+    before = servers.nodes(), servers.context()
+    result = servers.run(line)
+    assert result.exit_code == 1 and (servers.nodes(), servers.context()) == before
+    assert all(server.is_installed for server in servers.by_address.values())
+    return result.output
+
+
+@pytest.mark.parametrize("reference", ["node3", "root@10.0.0.3"])
+@pytest.mark.parametrize("changes", range(1, 5))
+def test_a_removal_through_the_node_itself_finishes_after_any_interruption(
+    servers, third, reference, changes
+):
+    contexts.save("prod", ["ssh://root@10.0.0.3"])
+    servers.changes_left = changes
+    with pytest.raises(Interrupted):
+        servers.run(f"node rm --uninstall {reference}")
+
+    result = servers.run(f"node rm --uninstall {reference}")
+
+    assert result.exit_code == 0 and "node3 was removed" in result.stdout
+    assert servers.nodes() == TWO and sorted(servers.context()) == ["10.0.0.1", "10.0.0.2"]
+    assert servers.by_address["10.0.0.3"] == Server("node3", is_installed=False)
+
+
+def test_a_dead_manager_is_removed_and_its_host_is_cleaned_when_it_comes_back(servers):
+    servers.node(1), servers.node(2)
+    dead = servers.node(3, is_down=True)
+
+    result = servers.run("node rm --uninstall node3")
+
+    assert result.exit_code == 0 and "nothing is uninstalled" in result.output
+    assert servers.nodes() == TWO and servers.context() == ["10.0.0.1", "10.0.0.2"]
+    servers.by_address["10.0.0.3"] = Server("node3", dead.id, is_installed=True)
+    assert servers.run("node rm --uninstall root@10.0.0.3").exit_code == 0
+    assert servers.by_address["10.0.0.3"] == Server("node3", is_installed=False)
+
+
+def test_the_host_that_has_taken_a_dead_nodes_name_and_address_is_left_alone(servers):
+    servers.node(1), servers.node(2)
+    dead, successor = servers.node(3, is_down=True), servers.node(3)
+
+    assert servers.run(f"node rm --uninstall {dead.id}").exit_code == 0
+
+    assert servers.by_address["10.0.0.3"] == Server("node3", successor.id, is_installed=True)
+    assert servers.nodes() == [*TWO, "node3 10.0.0.3 votes"] and "10.0.0.3" in servers.context()
+
+
+def test_the_majority_is_kept_even_with_force_and_dead_managers_go_first(servers):
+    servers.node(1), servers.node(2)
+    dead = servers.node(3, is_down=True)
+
+    assert f"node rm --uninstall {dead.id}" in refusal_of(servers, "node rm --uninstall --force node2")
+
+    assert servers.run("node rm --uninstall node2 node3").exit_code == 0
+    assert servers.nodes() == TWO[:1]
+
+
+def test_the_last_node_and_the_last_manager_are_refused(servers):
+    servers.node(1)
+    assert "swarm leave --force" in refusal_of(servers, "node rm --uninstall --force node1")
+
+    servers.node(2, WORKER)
+    assert "node promote" in refusal_of(servers, "node rm --uninstall node1")
+
+
+def test_a_ready_node_whose_host_is_not_reached_is_refused(servers, third):
+    del servers.by_address["10.0.0.3"]
+
+    assert "reached another way" in refusal_of(servers, "node rm --uninstall node3")
+
+
+def test_a_removal_that_would_cut_this_computer_off_is_refused(servers, third):
+    del servers.by_address["10.0.0.1"], servers.by_address["10.0.0.2"]
+
+    assert "reaches no other manager" in refusal_of(servers, "node rm --uninstall node3")
+
+
+@pytest.mark.parametrize(
+    ("is_down", "advice"), [(False, "volume move data NODE"), (True, "volume restore data")]
+)
+def test_claimed_data_is_left_behind_only_with_force(servers, is_down, advice):
+    servers.node(1)
+    node = servers.node(2, WORKER, is_down=is_down)
+    servers.change(lambda transaction: write_claim(transaction, VolumeKey("data"), node, has_data=True))
+
+    assert advice in refusal_of(servers, "node rm --uninstall node2")
+
+    assert "pinned volume data" in servers.run("node rm --uninstall --force node2").output
+    assert servers.nodes() == TWO[:1]
+
+
+def test_a_service_that_no_other_node_can_run_is_named(servers, third):
+    service = a_service("db")
+    service.spec.task_template.placement.constraints.append("node.hostname==node3")
+    servers.create(a_task(service, 1, node_id=third.id))
+
+    assert "no node but node3 can run service db" in refusal_of(servers, "node rm --uninstall node3")
+
+
+def test_the_host_is_kept_while_the_tasks_that_replace_its_own_do_not_start(servers, third):
+    service = a_service("web")
+    servers.create(
+        a_task(service, 1, node_id=third.id), a_task(service, 1, pb.TASK_STATE_STARTING, node_id="one")
+    )
+
+    result = servers.run("node rm --uninstall --wait-timeout 0s node3")
+
+    assert result.exit_code == 1 and "tasks of web are not running" in result.output
+    assert servers.nodes() == [*TWO, "node3 10.0.0.3 unavailable votes"]
+
+
+def test_dns_records_are_named_before_the_drain(servers, third):
+    servers.run("service create -d --no-resolve-image --name web --route shop.example.com:80 web")
+
+    output = servers.run("node rm --uninstall node3").output
+
+    assert output.index("node3 (10.0.0.3) out of the DNS records of shop.example.com") < output.index(
+        "draining"
+    )
+
+
+def test_plain_rm_of_a_running_node_points_to_the_flag(servers, third):
+    servers.node(4, WORKER)
+
+    for name in ("node3", "node4"):
+        assert f'"swarmlet node rm --uninstall {name}"' in refusal_of(servers, f"node rm {name}")
