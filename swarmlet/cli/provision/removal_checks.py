@@ -61,14 +61,14 @@ def _why_quorum_needs(nodes: Collection[pb.Node], staying: Collection[pb.Node]) 
     if not staying:
         return (
             f"the swarm has no other node than {managers}. To give it up, with its services and secrets, run "
-            '"swarmlet -H ssh://USER@HOST swarm leave --force" and "swarmlet -H ssh://USER@HOST system uninstall"'
+            '"swarmlet -H ssh://USER@HOST swarm leave --force" and then "system uninstall" likewise'
         )
     if not voters:
         return f'the swarm has no other manager than {managers}: first run "swarmlet node promote NODE"'
     return (
         f"the managers would have no majority without {managers}, as "
-        f"{', '.join(node.description.hostname for node in lost)} cannot be reached. Bring those back, or first "
-        f'run "swarmlet node rm --uninstall {" ".join(node.id for node in lost)}"'
+        f"{', '.join(node.description.hostname for node in lost)} cannot be reached. Bring those back, "
+        f'or first run "swarmlet node rm --uninstall {" ".join(node.id for node in lost)}"'
     )
 
 
@@ -88,7 +88,7 @@ def _without_place(client: Client, node: pb.Node, staying: Collection[pb.Node]) 
         and not any(node_matches(task.spec.placement.constraints, each) for each in available)
     }
     return [
-        f"no node but {node.description.hostname} can run service {name}: change its constraints, or the labels "
-        "or availability of another node. With --force its tasks wait"
+        f"no node but {node.description.hostname} can run service {name}: change its constraints, or the "
+        "labels or availability of another node. With --force its tasks wait"
         for name in sorted(names)
     ]

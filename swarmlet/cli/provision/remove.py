@@ -140,7 +140,7 @@ def _is_host_of(host: Host, node: pb.Node) -> bool:
 def _other_managers(
     client: Client, options: GlobalOptions, finder: HostFinder, nodes: Sequence[pb.Node]
 ) -> list[str]:
-    """Returns the hosts of the context without these nodes, and with a manager that stays. Raises CliError."""
+    """Returns the context's hosts without these nodes, and with a manager that stays. Raises CliError."""
     urls, leaving = options.choose()[0].split(","), {node.id for node in nodes}
     if client.remote is None:
         if client.get(pb.Node, "self").id in leaving:
