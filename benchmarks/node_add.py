@@ -1,7 +1,7 @@
 """`node add` of three hosts against one, on machines with systemd and an engine. Needs root.
 
-The machines share this one's cores, which real hosts do not. So the ratio is taken twice: as they are, and with
-each new host limited to a quarter of the cores, which leaves a quarter to the laptop and the manager.
+The machines share this one's cores, which real hosts do not. So the ratio is taken twice: as they are, and
+with each new host limited to a quarter of the cores, which leaves a quarter to the laptop and the manager.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`swarm init USER@HOST` and `node add` on two machines with systemd and sshd. The tests run in order."""
+"""`swarm init USER@HOST`, `node add` and `node rm` on two machines with systemd. The tests run in order."""
 
 from __future__ import annotations
 
@@ -93,3 +93,11 @@ def test_commands_for_a_hosts_own_files_run_on_the_host_that_is_named(client):
     output = client.swarmlet(f"-H ssh://{host(client, 2)} system uninstall --dry-run --force")
 
     assert "Would remove /etc/systemd/system/swarmlet.service" in output
+
+
+def test_rm_with_uninstall_undoes_add(client):
+    output = client.swarmlet("node rm --uninstall node2")
+
+    assert "kept /var/lib/swarmlet" in output and host(client, 2) not in client.swarmlet("context ls")
+    assert client.sh("node2", "find /opt /usr/local/bin /etc/systemd -maxdepth 2 -name 'swarmlet*'") == ""
+    assert client.swarmlet("node ls --format '{{.Hostname}} {{.ManagerStatus}}'") == "node1 Leader\n"

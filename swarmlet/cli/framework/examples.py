@@ -64,7 +64,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "node promote": "node2 node3",
     "node ps": "--filter desired-state=running node2",
     "node reboot": "--all",
-    "node rm": "--force node3",
+    "node rm": "--uninstall node3",
     "node update": "--availability drain node2",
     "node upgrade": "",
     "route": "ls",
