@@ -78,7 +78,7 @@ tests:
               summary: Node db1 is down
               description: >-
                 The leader has not heard of it, and runs its tasks elsewhere. One that does not come
-                back is removed with "swarmlet node rm --force n1".
+                back is removed with "swarmlet node rm --uninstall n1".
 
   - name: a service lacks tasks for longer than an update takes
     interval: 1m

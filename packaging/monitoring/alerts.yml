@@ -23,7 +23,7 @@ groups:
           summary: Node {{ $labels.hostname }} is down
           description: >-
             The leader has not heard of it, and runs its tasks elsewhere. One that does not come
-            back is removed with "swarmlet node rm --force {{ $labels.node_id }}".
+            back is removed with "swarmlet node rm --uninstall {{ $labels.node_id }}".
 
       - alert: SwarmletServiceUnderReplicated
         expr: max by (job, service) (swarmlet_service_tasks_desired - swarmlet_service_tasks_running) > 0
