@@ -107,7 +107,7 @@ async def test_the_alert_that_fires_says_what_is_wrong(
 ) -> None:
     sheet = Samples()
     for metric, value in (WELL | told).items():
-        sheet.fill_info(metric, value)
+        sheet.add(metric, value)
     if objects:
         async with leading(store := make_store(*objects)) as dispatcher:
             await collect_cluster(sheet, store.view, dispatcher)
