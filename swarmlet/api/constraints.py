@@ -66,7 +66,7 @@ class Constraint:
 
 
 def parse_constraints(expressions: Iterable[str]) -> list[Constraint]:
-    """Raises InvalidArgument, in Docker's words, for the first expression that is not one."""
+    """Parses placement constraints. Raises InvalidArgument, in Docker's words, for the first invalid one."""
     return [_parse(expression) for expression in expressions]
 
 

@@ -25,7 +25,7 @@ def restart_grace_seconds(node: pb.Node) -> float:
 
 
 def describe_departure(node: pb.Node) -> str:
-    """Empty unless the node is Ready and has announced something."""
+    """Returns "shutting down" or "restarting" if a Ready node has announced that; else empty."""
     if node.status.state != pb.NODE_STATE_READY:
         return ""
     if is_shutting_down(node):

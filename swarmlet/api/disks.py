@@ -11,7 +11,7 @@ NEARLY_FULL_PERCENT = 90
 
 
 def used_percent(disk: pb.Disk) -> float:
-    """Blocks that the file system reserves for root count as used."""
+    """Returns how full the disk is. Blocks that the file system reserves for root count as used."""
     return 100 * (1 - disk.free_bytes / disk.size_bytes) if disk.size_bytes else 0.0
 
 
@@ -21,7 +21,7 @@ def thresholds(settings: pb.ImageCleanup) -> tuple[int, int]:
 
 
 def validate_cleanup(settings: pb.ImageCleanup) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument unless the low threshold is below the high one, and that is below 100%."""
     high, low = thresholds(settings)
     if not low < high < 100:
         raise InvalidArgument(

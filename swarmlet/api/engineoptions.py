@@ -33,7 +33,7 @@ def newer_options(spec: pb.ContainerSpec) -> Iterator[NewerOption]:
 
 
 def engine_warnings(spec: pb.ContainerSpec, nodes: Iterable[pb.Node]) -> list[str]:
-    """Warnings for the user about nodes whose engines are too old for options in `spec`."""
+    """Returns warnings for the user about nodes whose engines are too old for options in `spec`."""
     options = list(newer_options(spec))
     if not options:
         # As nearly always: thousands of nodes need not be looked at.
@@ -57,7 +57,7 @@ def engine_warnings(spec: pb.ContainerSpec, nodes: Iterable[pb.Node]) -> list[st
 
 
 def volume_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec) -> list[str]:
-    """Warnings for an update that changes the options of a named volume, which nodes may have already."""
+    """Returns warnings for an update that changes the options of a named volume, which nodes may have."""
 
     def options(spec: pb.ContainerSpec) -> dict[str, dict[str, str]]:
         named = (mount for mount in spec.mounts if mount.type == pb.MOUNT_TYPE_VOLUME and mount.source)

@@ -35,7 +35,7 @@ class EngineSettings:
         self._config: dict[str, Any] = config if isinstance(config, dict) else {}
 
     def values(self, key: str, flag: str) -> list[str]:
-        """A list, by its key in the file and its flag."""
+        """Returns a list setting: the values of its flag, and those of its key in the file."""
         entries = self._config.get(key)
         given = [*_flag(self._argv, flag), *(entries if isinstance(entries, list) else ())]
         return [entry for entry in given if isinstance(entry, str)]
@@ -66,7 +66,7 @@ class EngineSettings:
         return found
 
     def _environment(self) -> dict[str, str]:
-        """The process's own, which only a root with all capabilities can read, or else its unit's."""
+        """Returns the engine's environment, or else its unit's if the process's own cannot be read."""
         entries = _read(self._process / "environ").split("\0") if self._process else []
         return dict(entry.partition("=")[::2] for entry in (entries if any(entries) else _unit_environment()))
 

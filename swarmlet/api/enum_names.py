@@ -35,7 +35,7 @@ def words_of(enum: EnumDescriptor) -> dict[int, str]:
 
 
 def word_of(enum: _EnumTypeWrapper[V], value: V) -> str:
-    """The number itself where there is no word: it comes from a newer version."""
+    """Returns the word for an enum value, or the number if it comes from a newer version."""
     return words_of(enum.DESCRIPTOR).get(value, str(value))
 
 

@@ -24,7 +24,7 @@ class SwarmletError(Exception):
     http_status: ClassVar[int] = 500
 
     def __init_subclass__(cls, *, code_name: str = "", http_status: int = 0) -> None:
-        """Without a code of its own, an error is a special case of its base."""
+        """Sets the error's code and HTTP status. Without a code, it inherits those of its base."""
         if code_name:
             cls.code_name, cls.http_status = code_name, http_status
 

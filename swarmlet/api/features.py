@@ -57,7 +57,7 @@ class VersionTooOld(FailedPrecondition):
 
 
 def require_level(used: int, known: int = FEATURE_LEVEL) -> None:
-    """Raises VersionTooOld for a state that only a newer version can take up."""
+    """Raises VersionTooOld for a state that only a newer version can read."""
     if used > known:
         raise VersionTooOld(
             f"the state of the swarm has feature level {used}, and the version of Swarmlet on this node "

@@ -11,7 +11,7 @@ _DEVICE_RIGHTS = "rwm"
 
 
 def parse_device(text: str) -> pb.DeviceMapping:
-    """`/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rw`."""
+    """Parses `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rw`."""
     host, *rest = text.split(":")
     rights = rest.pop() if rest and _are_rights(rest[-1]) else _DEVICE_RIGHTS
     target = rest.pop() if rest else host

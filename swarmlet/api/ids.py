@@ -15,7 +15,7 @@ def new_id(rng: random.Random) -> str:
 
 
 def id_from(*parts: str) -> str:
-    """The same id for the same parts: a create that is repeated names the same object."""
+    """Returns an id derived from the parts, so that a repeated create names the same object."""
     digest = hashlib.sha256()
     for part in parts:
         encoded = part.encode()
@@ -25,7 +25,7 @@ def id_from(*parts: str) -> str:
 
 
 def to_base36(number: int, length: int) -> str:
-    """`number` in base 36, padded with zeros to `length`, which has to be enough."""
+    """Returns `number` in base 36, padded with zeros to `length`, which has to be enough."""
     digits = []
     for _ in range(length):
         number, digit = divmod(number, 36)

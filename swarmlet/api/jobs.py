@@ -28,7 +28,7 @@ def job_of(mode: pb.ServiceMode) -> pb.ReplicatedJobMode | pb.GlobalJobMode:
 
 
 def schedule_of(mode: pb.ServiceMode) -> pb.Schedule | None:
-    """None for a job that runs when it is created or updated, and for other services."""
+    """Returns a job's schedule; None for a job without one, and for other services."""
     job = job_of(mode)
     return job.schedule if job.HasField("schedule") else None
 
@@ -55,7 +55,7 @@ def validate_schedule(schedule: pb.Schedule) -> None:
 
 
 def next_run(schedule: pb.Schedule, after: datetime) -> datetime:
-    """When a valid schedule first comes due after `after`."""
+    """Returns when a valid schedule first comes due after `after`."""
     times = CronSim(schedule.cron, after.astimezone(_zone(schedule)))
     # In the hour that a clock set back repeats, CronSim first names a time in the hour before.
     return next(at for at in (time.astimezone(UTC) for time in times) if at > after)

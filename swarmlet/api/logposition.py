@@ -28,7 +28,7 @@ class LogPosition:
         """The same, where what comes may have come before."""
 
     def new_of(self, lines: Iterable[pb.LogLine]) -> list[pb.LogLine]:
-        """Those that did not come before the last call of `resumed`."""
+        """Returns the lines that did not come before the last call of `resumed`."""
         return [line for line in lines if self._take(line)]
 
     def resumed(self, task_ids: Collection[str] | None = None) -> pb.LogOptions:
@@ -69,7 +69,7 @@ class LogPosition:
 
 
 def options_for(task_id: str, options: pb.LogOptions) -> pb.LogOptions:
-    """What is asked for of one task."""
+    """Returns the log options for one task, with its own `since` if it has one."""
     if task_id not in options.since_of_task:
         return options
     chosen = pb.LogOptions()

@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import is_terminal
 
 
 def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict[str, Any]:
-    """`nodes`: those whose containers are to be shown."""
+    """Returns the network as Docker's API shows it, with the standalone containers of `nodes`."""
     standalone_containers = [
         g for node in nodes for g in node.description.guests if g.network_id == network.id
     ]
@@ -54,7 +54,7 @@ def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict
 def network_services(
     network: pb.Network, services: Iterable[pb.Service], tasks: Iterable[pb.Task]
 ) -> dict[str, Any]:
-    """As in Docker's verbose inspect: the services on the network, with their virtual IPs and tasks."""
+    """Returns the network's services with their virtual IPs and tasks, as in Docker's verbose inspect."""
     shown: dict[str, Any] = {}
     for service in services:
         vips = [vip.addr for vip in service.endpoint.virtual_ips if vip.network_id == network.id]

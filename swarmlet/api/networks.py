@@ -123,7 +123,7 @@ def is_allocated(network: pb.Network) -> bool:
 
 
 def ipam_configs(network: pb.Network) -> Iterable[pb.IPAMConfig]:
-    """What was allocated; before that, what the user asked for."""
+    """Returns the network's allocated address pools or, before allocation, the requested ones."""
     return network.ipam_options.configs or network.spec.ipam_options.configs
 
 
@@ -152,7 +152,7 @@ def data_path_address(node: pb.Node) -> str:
 
 
 def data_path_text(path: pb.DataPath) -> str:
-    """Empty for a node without one."""
+    """Returns the data path as "ADDRESS (INTERFACE)", or only its address; empty if there is none."""
     return f"{path.addr or 'no address'} ({path.interface})" if path.interface else path.addr
 
 
@@ -162,7 +162,7 @@ def takes_standalone_containers(network: pb.Network) -> bool:
 
 
 def addresses_of(block: pb.NodeShare) -> tuple[str, ...]:
-    """With prefix length, as tasks have them."""
+    """Returns the block's addresses that were not released, with their prefix length."""
     found = _addresses_in(block.ip_range, block.prefix_length)
     return tuple(each for each in found if each not in block.released) if block.released else found
 
@@ -179,7 +179,7 @@ def _addresses_in(ip_range: str, prefix_length: int) -> tuple[str, ...]:
 
 
 def ipv6_addresses_of(block: pb.NodeShare, network: pb.Network) -> list[str]:
-    """With prefix length, as standalone containers have them."""
+    """Returns the IPv6 addresses that go with the block, with their prefix length."""
     return [
         f"{address}/{ipaddress.ip_network(config.subnet).prefixlen}"
         for config in ipam_configs(network)
@@ -240,13 +240,13 @@ def is_encrypted(network: pb.Network) -> bool:
 
 
 def needs_ingress(endpoint: pb.EndpointSpec) -> bool:
-    """Routers reach tasks over the ingress network too."""
+    """Whether tasks need the ingress network: for ports of the routing mesh, for routes, or as routers."""
     is_routed = endpoint.is_router or bool(endpoint.routes)
     return is_routed or any(port.publish_mode == pb.PUBLISH_MODE_INGRESS for port in endpoint.ports)
 
 
 def unused_options(spec: pb.NetworkSpec) -> list[str]:
-    """Options that are only stored, as in Docker, where some tools keep their own data in them."""
+    """Returns the options that are only stored, as in Docker, where some tools keep their own data."""
     known = (ENCRYPTED_OPTION, MTU_OPTION, VXLAN_IDS_OPTION)
     of_overlay = spec.driver_configuration.options if driver_of(spec) == OVERLAY else ()
     return sorted([*(name for name in of_overlay if name not in known), *spec.ipam_options.driver.options])

@@ -16,8 +16,10 @@ _PORTS_PER_FLAG_MAX = 65535
 
 
 def parse_port(text: str) -> list[pb.PortConfig]:
-    """`published=8080,target=80,protocol=tcp,mode=ingress`, with `source=preserve` and `host_ip=192.0.2.1`
-    where asked for, or `[192.0.2.1:]8080:80/tcp`. Both forms take ranges of ports.
+    """Parses a published port, or a range of them, in the long or the short syntax.
+
+    The long one is `published=8080,target=80,protocol=tcp,mode=ingress`, optionally with `source=preserve`
+    and `host_ip=192.0.2.1`. The short one is `[192.0.2.1:]8080:80/tcp`.
     """
     return _long_ports(text) if LONG_SYNTAX.search(text) else _short_ports(text)
 

@@ -17,7 +17,7 @@ PRIVILEGES: Final = ("privileged", "devices", "security-opt")
 
 
 def spec_refusal(cluster: pb.Cluster | None, spec: pb.ServiceSpec) -> str:
-    """Like `refusal`, for all that the service requests."""
+    """Returns why the cluster refuses the privileges of the service and its `pre_start`; else empty."""
     requested = requested_privileges(spec.task_template.container_spec.privileges)
     if "privileged" not in requested and any(step.privileged for step in spec.pre_start.steps):
         requested.insert(0, "privileged")
@@ -54,7 +54,7 @@ def requested_privileges(privileges: pb.Privileges) -> list[str]:
 
 
 def capabilities(names: Iterable[str]) -> set[str]:
-    """Names as the kernel writes them, CAP_ in front; ALL swallows the rest."""
+    """Returns the names as the kernel writes them, with CAP_ in front; only ALL if that is among them."""
     normal = {name.strip().upper() for name in names}
     normal = {n if n in (ALL_CAPABILITIES, "RESET") or n.startswith("CAP_") else f"CAP_{n}" for n in normal}
     return {ALL_CAPABILITIES} if ALL_CAPABILITIES in normal else normal

@@ -52,7 +52,7 @@ def pushed_images_of(spec: pb.ServiceSpec) -> list[str]:
 
 
 def platform_of(node: pb.Node) -> str:
-    """As in "linux/amd64"."""
+    """Returns the node's platform, such as "linux/amd64"."""
     platform = node.description.platform
     return f"{platform.os}/{_ARCHITECTURES.get(platform.architecture, platform.architecture)}"
 

@@ -44,7 +44,10 @@ class Revision:
         return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
 
     def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
-        """(they differ, and in the placement alone); credentials and the swarm's defaults do not count."""
+        """Returns whether the specs differ, and whether they are equal apart from their placement.
+
+        Credentials and the swarm's defaults do not count.
+        """
         key = spec.SerializeToString(deterministic=True)
         verdict = self._verdicts.get(key)
         if verdict is None:
@@ -74,7 +77,10 @@ def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:
 
 
 def revision_digest(spec: pb.ServiceSpec) -> bytes:
-    """Of what makes a rollout. As JSON, since protobuf's encoding may differ between managers."""
+    """Returns a digest of the settings whose change starts a rollout.
+
+    They are hashed as JSON, since protobuf's encoding may differ between managers.
+    """
     # Slow to import for commands.
     from google.protobuf.json_format import MessageToDict
 

@@ -57,7 +57,10 @@ def is_occupying(task: pb.Task) -> bool:
 
 
 def in_state_since(task: pb.Task) -> Timestamp:
-    """A daemon that has restarted reports its running tasks again, with a new timestamp."""
+    """Returns since when the task has been in its state.
+
+    A daemon that has restarted reports its running tasks again, with a new timestamp.
+    """
     if task.status.state == pb.TASK_STATE_RUNNING and task.HasField("running_since"):
         return min(task.status.timestamp, task.running_since, key=Timestamp.ToNanoseconds)
     return task.status.timestamp

@@ -24,7 +24,7 @@ _WORK_MAX = 250_000
 
 
 def container_name(task: pb.Task) -> str:
-    """`service.slot.taskid`, or `service.nodeid.taskid` for a global service, as Docker names containers."""
+    """Returns Docker's name for the task's container: `service.slot.taskid`, or `service.nodeid.taskid`."""
     return f"{task.service_name or task.service_id}.{place_of(task)}.{task.id}"
 
 
@@ -48,7 +48,7 @@ def context_for(task: pb.Task, hostname: str, platform: pb.Platform, address: st
 
 
 def expand(text: str, context: Fields, where: str) -> str:
-    """`text` as a template, evaluated. Raises InvalidArgument naming `where` when it cannot be."""
+    """Evaluates `text` as a template. Raises InvalidArgument, which names `where`, if that fails."""
     if "{{" not in text:
         return text
     try:
@@ -59,7 +59,7 @@ def expand(text: str, context: Fields, where: str) -> str:
 
 @lru_cache(maxsize=256)
 def _parsed(text: str) -> Template:
-    """Remembered, since all tasks of a service have the same, and the leader reads their hostnames often."""
+    """Parses a template. It is cached: the leader reads the hostnames of a service's tasks often."""
     return Template(text, FUNCTIONS)
 
 

@@ -52,7 +52,7 @@ def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
 
 
 def describe_mark(mark: pb.VolumeMark) -> str:
-    """For example "superseded by the copy on worker2 at 2026-03-01 12:00 UTC"."""
+    """Returns a text like "superseded by the copy on worker2 at 2026-03-01 12:00 UTC"."""
     by = f" by the copy on {mark.successor}" if mark.successor else ""
     at = f" at {mark.since.ToDatetime():%Y-%m-%d %H:%M} UTC" if mark.HasField("since") else ""
     return f"superseded{by}{at}"
@@ -88,7 +88,7 @@ def volume_argument(claim: pb.VolumeClaimSpec) -> str:
 
 
 def describe_volumes(names: Collection[str]) -> str:
-    """For example "volumes data, logs"."""
+    """Returns a text like "volumes data, logs"."""
     shown = sorted(names)[:_NAMES_MAX]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
     return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"

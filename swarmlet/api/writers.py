@@ -49,7 +49,7 @@ def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec) -> str:
 
 
 def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
-    """Empty unless the change gives a volume its second writer, and the service has no setting for that."""
+    """Returns a warning if the change gives a volume a second writer without saying so; else empty."""
     known = shared_by_tasks(before) if before is not None else []
     names = [name for name in shared_by_tasks(spec) if name not in known]
     if not names or spec.task_template.placement.HasField("single_writer"):
@@ -62,7 +62,7 @@ def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
 
 
 def other_writer_warning(spec: pb.ServiceSpec, other: pb.ServiceSpec, names: Collection[str]) -> str:
-    """For two services that write to these volumes; empty unless one of them is a single writer."""
+    """Returns a warning if one of two services that write to these volumes is a single writer."""
     single, second = (other, spec) if other.task_template.placement.single_writer else (spec, other)
     placement = second.task_template.placement
     is_intended = placement.HasField("single_writer") and not placement.single_writer

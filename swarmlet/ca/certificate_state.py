@@ -23,13 +23,13 @@ class CertificateState(NamedTuple):
     """Why it is not issued or renewed; may be long."""
 
     def __str__(self) -> str:
-        """For a column: "valid until 2027-03-26", "pending: shop.example.com has no address in DNS"."""
+        """Returns the state for a column, such as "valid until 2027-03-26"."""
         text = f"{self.word} {self.detail}".strip()
         return f"{text}: {self.error}" if self.error else text
 
 
 def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateState:
-    """None stands for a name that the leader has not seen yet."""
+    """Returns the certificate's state for users. None stands for a name that the leader has not seen yet."""
     if certificate is None:
         return CertificateState("pending", "", "")
     error = error_of(certificate)

@@ -114,10 +114,10 @@ class Identity:
         )
 
     def renew_at(self, rng: random.Random) -> datetime:
-        """When to renew the certificate: after a random 50-80 % of its lifetime.
+        """Returns when to renew the certificate: after a random 50-80 % of its lifetime.
 
-        The lifetime counts from the signing, not from the earlier start date in the certificate;
-        otherwise a short-lived one would be due at once.
+        The lifetime counts from the signing, not from the earlier start date in the certificate; otherwise a
+        short-lived one would be due at once.
         """
         signed = min(self.not_before + CLOCK_SKEW, self.not_after)
         return signed + (self.not_after - signed) * rng.uniform(_RENEW_EARLIEST, _RENEW_LATEST)
@@ -186,7 +186,7 @@ def new_key_and_csr() -> tuple[bytes, bytes]:
 
 
 def subject_of(leaf: x509.Certificate) -> tuple[str, pb.NodeRole.ValueType, str]:
-    """Node id, role and cluster id that a node's certificate states. Raises InvalidArgument."""
+    """Returns the node id, role and cluster id that a node's certificate states. Raises InvalidArgument."""
     values = []
     for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.ORGANIZATION_NAME):
         attributes = leaf.subject.get_attributes_for_oid(oid)

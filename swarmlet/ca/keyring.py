@@ -42,12 +42,15 @@ class SealingKey:
         return cls(os.urandom(KEY_ID_BYTES), os.urandom(KEY_BYTES))
 
     def seal(self, data: bytes, context: bytes) -> bytes:
-        """`context` says what the data is and where it belongs. `open` needs it again: it is not stored."""
+        """Encrypts and authenticates the data.
+
+        `context` says what the data is and where it belongs. `open` needs it again: it is not stored.
+        """
         nonce = os.urandom(NONCE_BYTES)
         return nonce + AESGCM(self.key).encrypt(nonce, data, context)
 
     def open(self, sealed: bytes, context: bytes) -> bytes:
-        """Raises SealBroken."""
+        """Decrypts what `seal` returned for this context. Raises SealBroken."""
         if len(sealed) < OVERHEAD_BYTES:
             raise SealBroken("sealed data is too short")
         try:
@@ -81,7 +84,7 @@ class KeyRing:
         return self.find(sealed[:KEY_ID_BYTES]).open(sealed[KEY_ID_BYTES:], context)
 
     def find(self, key_id: bytes) -> SealingKey:
-        """Raises SealBroken for an unknown key."""
+        """Returns the key with this id. Raises SealBroken for an unknown one."""
         for key in (self.current, *self.older):
             if key.id == key_id:
                 return key

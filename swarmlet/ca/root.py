@@ -81,7 +81,7 @@ def join_certificates(certificates: list[x509.Certificate]) -> bytes:
 
 
 def key_to_pem(key: SigningKey) -> bytes:
-    """PKCS #8, unencrypted."""
+    """Returns the key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -311,7 +311,10 @@ def _hash_for(key: SigningKey) -> hashes.SHA256 | hashes.SHA384 | hashes.SHA512:
 
 
 def _key_identifier(root: x509.Certificate) -> x509.SubjectKeyIdentifier:
-    """As the root states it: a root that was not made here may have another than the usual hash."""
+    """Returns the key identifier that the root states, or else the usual hash of its key.
+
+    A root that was not made here may state another one.
+    """
     try:
         return root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

@@ -100,7 +100,7 @@ def tls_info(root_pem: bytes) -> pb.TLSInfo:
 
 
 def _name_issuer(cluster: pb.Cluster, issuer_pem: bytes) -> None:
-    """Docker's way to tell of a rotation: the trusted root is still the old one, the issuer the new one."""
+    """Shows a rotation as Docker does: the trusted root is still the old one, the issuer the new one."""
     cluster.tls_info.CopyFrom(tls_info(issuer_pem))
     cluster.tls_info.trust_root = cluster.root_ca.certificate_pem.decode("ascii")
 

@@ -73,7 +73,7 @@ def check_signable(name: str) -> None:
 
 
 def sign_with_root(root: RootCA, name: str, now: datetime) -> pb.IssuedCertificate:
-    """For servers only, and without the subject of a node. Raises InvalidArgument."""
+    """Issues a server certificate for the name, without the subject of a node. Raises InvalidArgument."""
     check_signable(name)
     expiry = split_certificates(root.certificate_pem)[0].not_valid_after_utc
     if now >= expiry:

@@ -28,17 +28,17 @@ class InvalidUnlockKey(InvalidArgument):
 
 
 def generate(rng: random.Random) -> bytes:
-    """`rng` must be random.SystemRandom() outside simulations."""
+    """Returns a new unlock key. `rng` must be random.SystemRandom() outside simulations."""
     return rng.randbytes(KEY_BYTES)
 
 
 def to_text(key: bytes) -> str:
-    """In Docker's format: base64 without padding."""
+    """Returns the key in Docker's format: a prefix, and base64 without padding."""
     return PREFIX + base64.b64encode(key).decode().rstrip("=")
 
 
 def from_text(text: str) -> bytes:
-    """Raises InvalidUnlockKey, without the text."""
+    """Parses an unlock key. Raises InvalidUnlockKey, which does not quote the text."""
     encoded = text.strip().removeprefix(PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)

@@ -100,7 +100,7 @@ async def request_all(
 async def request_each(
     view: Tables, agents: AgentCaller, request: pb.AgentCall, response_of: Callable[[pb.AgentAnswer], N]
 ) -> AsyncGenerator[N, None]:
-    """One answer per node, with the node's id; it has the error if the node fails."""
+    """Sends the request to all nodes, and yields each one's response with its id, or with its error."""
     async with aclosing(request_all(agents, [node.id for node in view.nodes], request)) as responses:
         async for node_id, response in responses:
             if isinstance(response, SwarmletError):

@@ -220,7 +220,10 @@ def _add_record(entry: pb.Transaction, event: pb.Event, author: pb.Author, call:
 
 
 def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.Event:
-    """`create_access_token` is the action "create" of the type "access_token"."""
+    """Returns the audit event of a call.
+
+    `create_access_token` is the action "create" of the type "access_token".
+    """
     request = call.request
     if isinstance(request, pb.RecordExecRequest) and (task := view.tasks.get(request.task_id)) is not None:
         return _exec_event(view, task, request.program)
@@ -267,7 +270,10 @@ def _exec_event(view: Tables, task: pb.Task, program: str) -> pb.Event:
 
 
 def _run_event(view: Tables, request: pb.RunTaskRequest) -> pb.Event:
-    """Recorded with the creation of its task, so the service exists."""
+    """Returns the audit event of `service run`.
+
+    Recorded with the creation of its task, so the service exists.
+    """
     service = find_named(view.services, request.reference.partition(".")[0])
     event = pb.Event(
         type="service", action="run", actor_id=service.id, attributes={"name": service.spec.name}
@@ -284,7 +290,7 @@ def _add_program(event: pb.Event, program: str) -> None:
 
 
 def _changed_fields(old: StoredObject | None, new: StoredObject | None) -> list[str]:
-    """Docker's names of the settings that differ, without their values."""
+    """Returns Docker's names of the settings that differ, without their values."""
     if old is None or new is None:
         return []
     names = _differing(getattr(old, "spec", None), getattr(new, "spec", None))

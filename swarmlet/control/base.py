@@ -83,7 +83,7 @@ class ControlBase(ControlInterface):
         return self.store.applied_index if index is None else index
 
     def _shown(self, value: T) -> T:
-        """A prepared copy."""
+        """Returns a copy for clients, without secrets: see `_prepare`."""
         copy = deepcopy(value)
         self._prepare(copy)
         return copy
@@ -96,7 +96,7 @@ class ControlBase(ControlInterface):
             self._prepare(copy)
 
     def _prepare(self, value: StoredObject) -> None:
-        """Changes an outgoing copy in place, never the stored object."""
+        """Hides secrets and adds computed fields in an outgoing copy. Never pass the stored object."""
         match value:
             case pb.Service():
                 _hide_pull_auth(value.spec.task_template)

@@ -145,7 +145,10 @@ class CertificateAuthority:
 
 
 def _manager_lock(cluster: pb.Cluster, role: pb.NodeRole.ValueType) -> pb.ManagerLock | None:
-    """A manager gets the unlock key before it writes anything, so that its secrets are always sealed."""
+    """Returns the unlock key for a manager; None for a worker.
+
+    A manager gets the unlock key before it writes anything, so that its secrets are always sealed.
+    """
     if role != pb.NODE_ROLE_MANAGER:
         return None
     return pb.ManagerLock(unlock_key=cluster.unlock_key, cluster_version=cluster.version.index)

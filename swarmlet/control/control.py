@@ -86,7 +86,10 @@ class Control(
         return AuthoredControl(self, author)
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
-        """Raises NotLeader or Unavailable if this manager cannot be sure that it leads."""
+        """Returns the leader's applied index.
+
+        Raises NotLeader or Unavailable if this manager cannot be sure that it leads.
+        """
         await self.consensus.barrier()
         return pb.ReadIndexResponse(index=self.store.applied_index)
 
@@ -105,7 +108,7 @@ class Control(
         return self._once(execute(self.store.view, self.agents, requests))
 
     async def record_exec(self, request: pb.RecordExecRequest) -> pb.RecordExecResponse:
-        """Raises NotFound for an unknown task."""
+        """Records a command in a task in the audit log. Raises NotFound for an unknown task."""
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
         if self.store.view.tasks.get(request.task_id) is None:
@@ -186,7 +189,10 @@ class Control(
                 yield response
 
     async def _once(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
-        """Raises NotLeader only before the command has started: the caller then starts it elsewhere."""
+        """Yields a command's output while this manager leads.
+
+        Raises NotLeader only before the command has started: the caller then starts it elsewhere.
+        """
         await self.consensus.barrier()
         try:
             async with aclosing(while_leading(self.consensus, responses)) as outputs:

@@ -42,7 +42,7 @@ class Difference:
         return f"{self.path}: {self.text_of(self.old)} -> {self.text_of(self.new)}"
 
     def text_of(self, value: Any) -> str:
-        """`old` or `new` for people, on one line."""
+        """Formats `old` or `new` for people, on one line."""
         if value is None:
             return "(none)"
         if isinstance(value, int) and self.field.endswith("_ns"):
@@ -55,7 +55,10 @@ class Difference:
 
 
 def differences(old: Message | None, new: Message | None) -> list[Difference]:
-    """Of two messages of one type, in the order of its fields; with None, all settings of the other."""
+    """Compares two messages of one type, in the order of its fields.
+
+    With None for one of them, returns all settings of the other.
+    """
     return list(_of_messages("", old, new))
 
 
@@ -84,7 +87,7 @@ def _of_messages(path: str, old: Message | None, new: Message | None) -> Iterato
 
 
 def _value(message: Message | None, field: FieldDescriptor) -> Any:
-    """None if the field is not set."""
+    """Returns the field's value; None if it is not set."""
     if message is None:
         return None
     value = getattr(message, field.name)
@@ -95,7 +98,10 @@ def _value(message: Message | None, field: FieldDescriptor) -> Any:
 def _of_field(
     path: str, field: FieldDescriptor, before: Any, after: Any, old: Any, new: Any
 ) -> Iterator[Difference]:
-    """`before` and `after` are the field's values in the messages, `old` and `new` those in the JSON."""
+    """Yields the differences in one field.
+
+    `before` and `after` are the field's values in the messages, `old` and `new` those in the JSON.
+    """
     kind = field.message_type
     if field.type == FieldDescriptor.TYPE_BYTES or field.GetOptions().Extensions[pb.internal]:
         yield Difference(path, is_hidden=True)
@@ -135,7 +141,7 @@ def _of_items(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[D
 
 
 def _variables(texts: Sequence[str]) -> dict[str, Any]:
-    """Values by name; True for a name without one."""
+    """Returns the values of NAME=VALUE texts by name; True for a name without one."""
     parts = [text.partition("=") for text in texts]
     return _by_key([(name, value if equals else True) for name, equals, value in parts])
 

@@ -111,7 +111,10 @@ def is_wanted(event: pb.Event, desired: Wanted) -> bool:
 
 
 def _is_by(author: pb.Author, wanted: Sequence[str]) -> bool:
-    """By name, by kind, or by both. Not by the attribute, which a container's label may be."""
+    """Whether a wanted text names the author: by name, by kind, or by both.
+
+    The event's attribute is not used, since a container's label may set it.
+    """
     known = (author.name, author.kind, f"{author.kind}:{author.name}")
     return bool(author.kind) and any(text in known for text in wanted)
 

@@ -109,7 +109,10 @@ class EventLog:
 
 
 def _pages(records: list[Record], changes: list[Change]) -> Iterator[list[pb.Event]]:
-    """The events of both in the order of the log. Those of one index are on one page."""
+    """Yields pages with the events of records and changes, in the order of the log.
+
+    Those of one index are on one page.
+    """
     page: list[pb.Event] = []
     recorded = (record.event() for record in records)
     noted = (event for change in changes for event in events_of(change))

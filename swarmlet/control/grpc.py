@@ -63,7 +63,7 @@ class ConnectionLost(Unavailable):
 
 
 async def call(method: UnaryMethod[R], request: object, *, timeout: float | None = None) -> R:
-    """One unary call of a stub's method; `timeout` in seconds. Raises SwarmletErrors."""
+    """Makes one unary call of a stub's method; `timeout` in seconds. Raises SwarmletErrors."""
     try:
         return await cast(Callable[..., Awaitable[R]], method)(request, timeout=timeout)
     except grpc.aio.AioRpcError as error:
@@ -87,7 +87,7 @@ async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, 
 
 
 async def duplex(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
-    """Like `stream`, for a method that takes further requests while it answers."""
+    """Yields the responses of a method that takes further requests while it answers. See `stream`."""
     call = method()
     end = CallStatus(call)
     try:
@@ -123,7 +123,10 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
 
 
 async def forwarded_author(context: _Context) -> pb.Author | None:
-    """Only for servers that admit nobody but managers: it is what the caller says."""
+    """Returns the author of a forwarded call, if it names one.
+
+    Only for servers that admit nobody but managers: it is what the caller says.
+    """
     encoded = dict(context.invocation_metadata() or ()).get(AUTHOR_METADATA)
     return pb.Author.FromString(encoded) if isinstance(encoded, bytes) else None
 

@@ -103,7 +103,7 @@ class Operation(Generic[Q, A]):
         return self if control is None else control._handler(self)
 
     def of(self, control: ControlInterface) -> Callable[[Q], A]:
-        """That control's method."""
+        """Returns this operation's method of `control`."""
         method: Callable[[Q], A] = getattr(control, self.name)
         return method
 
@@ -127,12 +127,12 @@ def _follow(request: type[Q], response: type[R]) -> Stream[Q, R]:
 
 
 def _collect(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
-    """`what` names the collected data in the error for a lost leader."""
+    """Defines an operation that collects data from nodes. `what` names it in the error for a lost leader."""
     return Operation(Handling.COLLECT, request, response, collected=what)
 
 
 def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
-    """Like `_collect`, where nodes change something or give their data away."""
+    """Defines an operation like `_collect`, in which nodes change something or give their data away."""
     return Operation(Handling.COLLECT, request, response, collected=what, is_change=True)
 
 

@@ -50,7 +50,7 @@ def is_certainly_lost(consensus: Consensus) -> bool:
 
 
 def lost_seconds(consensus: Consensus) -> float:
-    """For how long a majority has been unreachable; 0 if it is not."""
+    """Returns for how long a majority has been unreachable; 0 if it is not."""
     if not consensus.members:
         return 0.0  # A new manager that does not know the members yet.
     lost = sorted(consensus.unreachable().values(), reverse=True)
@@ -104,7 +104,7 @@ def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: 
 
 
 def _why_none_is_elected(consensus: Consensus) -> str:
-    """For a majority that is reachable; empty while an election may just be under way."""
+    """Returns why a reachable majority has elected no leader; empty while an election may be under way."""
     if consensus.leaderless_seconds < STALLED_SECONDS:
         return ""
     if consensus.missing_entries:

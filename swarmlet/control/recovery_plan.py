@@ -97,7 +97,7 @@ def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.
 
 
 def _host(hostname: str, former: Sequence[pb.Node]) -> pb.RecoveryHost:
-    """`former` are in the order of precedence."""
+    """Returns the host that replaces the `former` nodes, which are in the order of precedence."""
     host = pb.RecoveryHost(
         hostname=hostname, replaces={node.id: node.description.hostname for node in former}
     )

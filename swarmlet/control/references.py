@@ -19,7 +19,7 @@ LISTED_MAX = 10
 
 
 def find_named(table: Table[T], reference: str) -> T:
-    """A service, network, secret or config.
+    """Finds a service, network, secret or config.
 
     Raises NotFound, or InvalidArgument for a reference that is empty or ambiguous.
     """
@@ -28,14 +28,14 @@ def find_named(table: Table[T], reference: str) -> T:
 
 
 def find_node(view: Tables, reference: str, *, own_id: str) -> pb.Node:
-    """Like find_named; also by hostname, which several nodes may share, and by "self"."""
+    """Finds a node as `find_named` does; also by hostname, which several nodes may share, and by "self"."""
     if reference == SELF:
         reference = own_id
     return _find(view.nodes, reference, view.nodes.find("hostname", reference))
 
 
 def find_task(view: Tables, reference: str) -> pb.Task:
-    """Like find_named; also by the task's full name, e.g. web.1.<id>, whose id may be abbreviated."""
+    """Finds a task as `find_named` does; also by its full name, web.1.<id>, whose id may be abbreviated."""
     name, _, task_id = reference.rpartition(".")
     # A full name ends with the id, so mostly no search through all tasks is needed.
     by_id = view.tasks.get(task_id)

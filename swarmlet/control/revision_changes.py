@@ -40,7 +40,7 @@ class HistoryEntry:
 
 
 def history_of(response: pb.ListRevisionsResponse) -> Iterator[HistoryEntry]:
-    """Oldest first."""
+    """Yields the revisions with their changes, oldest first."""
     before = response.base if response.HasField("base") else None
     for revision in response.revisions:
         yield HistoryEntry(revision, [] if before is None else changes_between(before, revision))
@@ -48,7 +48,7 @@ def history_of(response: pb.ListRevisionsResponse) -> Iterator[HistoryEntry]:
 
 
 def changes_between(old: pb.ServiceRevision, new: pb.ServiceRevision) -> list[Difference]:
-    """Without the number of replicas, and with the names of networks."""
+    """Returns the differences of two revisions, without the replicas, and with the names of networks."""
     before, after = readable_spec(old), readable_spec(new)
     scale_like(before.mode, after.mode)
     return differences(before, after)
@@ -81,7 +81,10 @@ def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
 
 
 def _short(change: Difference) -> str:
-    """`TaskTemplate.ContainerSpec.Env[COLOUR]` is "env COLOUR"; empty for what comes with an image."""
+    """Returns a few words for a change.
+
+    `TaskTemplate.ContainerSpec.Env[COLOUR]` is "env COLOUR"; empty for what comes with an image.
+    """
     path = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
     if path == "Image":
         return f"image {_image_change(change.old or '', change.new or '')}"
@@ -103,7 +106,7 @@ def _short(change: Difference) -> str:
 
 
 def _image_change(old: str, new: str) -> str:
-    """Digests only where the tag is the same."""
+    """Describes a change of the image by its tags, or by the new digest if the tag is the same."""
     tags = [image.partition("@")[0] for image in (old, new)]
     if tags[0] != tags[1]:
         return " -> ".join(tags)

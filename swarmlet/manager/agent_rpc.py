@@ -32,7 +32,7 @@ class AgentRpc:
         self._calls: dict[str, _Call] = {}
 
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
-        """See `dispatcher.sessions.Sessions.connected`."""
+        """Whether the node has a session; may wait for one. See `dispatcher.sessions.Sessions.connected`."""
         return await self._sessions.connected(node_id, is_patient=is_patient)
 
     async def call(
@@ -83,7 +83,7 @@ class AgentRpc:
     async def answer(
         self, node_id: str, responses: AsyncIterator[pb.AgentAnswer]
     ) -> AsyncGenerator[pb.ExecInput, None]:
-        """The agent's side of a call: takes its answers and yields the caller's input, until the call ends.
+        """Serves the agent's side of a call: takes its answers and yields the caller's input until the end.
 
         Raises NotFound if no call is waiting for the answer, InvalidArgument if an answer is too large.
         """
@@ -139,7 +139,7 @@ class _Call:
             await self.inputs.put(message)
 
     async def take(self, first: pb.AgentAnswer, others: AsyncIterator[pb.AgentAnswer]) -> None:
-        """Raises InvalidArgument."""
+        """Validates the agent's responses and queues them for the caller. Raises InvalidArgument."""
         check_response(first)
         await self.answers.put(first)
         async for response in others:

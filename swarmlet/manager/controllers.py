@@ -21,7 +21,7 @@ from swarmlet.manager.volume_claims import VolumeClaims
 
 
 def all_controllers(usage: UsageCache) -> list[Controller]:
-    """New controllers for one term of leadership; `usage` has the CPU use of tasks, as agents report it."""
+    """Returns new controllers for one term of leadership. `usage` has the CPU use of tasks."""
     return [
         REPLICATED,
         GLOBAL,

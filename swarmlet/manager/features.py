@@ -17,7 +17,10 @@ from swarmlet.store.watch import Change
 
 
 def feature_level(known: int = FEATURE_LEVEL) -> ClusterController:
-    """`known` is the highest level that this manager supports."""
+    """Returns the controller that raises the swarm's feature level.
+
+    `known` is the highest level that this manager supports.
+    """
     return ClusterController("feature-level", _concerns, partial(_due, known))
 
 

@@ -196,7 +196,7 @@ class _Reading:
                 return response
 
     def expect_no_more(self) -> None:
-        """No tasks will be added, and nothing is to be expected of nodes that are away."""
+        """Stops waiting for new tasks, and for nodes that are not connected."""
         self.open_ended = False
         self._waits_for_nodes = False
         for part in [part for part in self._parts if part.is_away]:
@@ -276,7 +276,7 @@ class _Reading:
         self._warn(part.node_id, what, self._broker.names(part.task_ids) or [""])
 
     def _warn(self, node_id: str, what: str, tasks: Sequence[str]) -> None:
-        """Once for each of the tasks."""
+        """Queues a warning that the node's logs are incomplete, once for each of the tasks."""
         updates = [name for name in tasks if (name, what) not in self._reported]
         if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
@@ -301,7 +301,10 @@ class _Part:
     """For the end of the node's session; without a limit until `cut_off`."""
 
     def cut_off(self) -> None:
-        """Call when the connection for the lines has ended before they did; normally the session ends too."""
+        """Starts a timeout after the connection for the lines has ended early.
+
+        Normally the session ends too.
+        """
         if self.timeout.when() is None:
             self.timeout.reschedule(asyncio.get_running_loop().time() + SESSION_END_SECONDS)
 

@@ -78,7 +78,7 @@ def _due(cluster: pb.Cluster, view: Tables, now: datetime) -> Step | datetime | 
 
 
 def _rotation_at(keys: pb.OverlayKeys, view: Tables, now: datetime) -> datetime:
-    """When the keys have to be made or changed."""
+    """Returns when the keys have to be made or changed."""
     if not keys.keys:
         return now
     usual = keys.rotated_at.ToDatetime(UTC) + ROTATION

@@ -89,7 +89,7 @@ class Controller(Protocol):
         """
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        """What to change for `key`. No I/O, no clock, no randomness."""
+        """Returns what to change for `key`. No I/O, no clock, no randomness."""
 
 
 Step = Callable[[pb.Cluster], None]
@@ -162,11 +162,11 @@ class ReconcileLoop:
             await self._plan_forever()
 
     def offer(self, changes: Iterable[Change]) -> None:
-        """Implements `store.watch.Listener`. Wakes the loop only if the changes affect this controller."""
+        """Queues the keys that the changes affect, and wakes the loop if there are any."""
         self._add(key for change in changes for key in self._controller.keys(change))
 
     def overflow(self) -> None:
-        """Everything is planned again."""
+        """Schedules planning all keys again."""
         self._is_all_due = True
         self._wake.set()
 
@@ -216,7 +216,7 @@ class ReconcileLoop:
             raise Conflict(str(error)) from error
 
     async def _gather(self, steps: Iterator[T | None]) -> list[T]:
-        """What the steps find, a little in each turn of the event loop."""
+        """Runs the steps, a few in each turn of the event loop, and returns what they yield."""
         found: list[T] = []
         while await self._store.time_slicer.run(partial(_take_some, steps, found)):
             pass

@@ -61,7 +61,10 @@ class ReportCollector:
             await cancel(*requested)
 
     def take(self, node_id: str, report: pb.NetworkReport) -> None:
-        """Raises InvalidArgument if the report is too large, NotFound if no diagnosis is waiting for it."""
+        """Passes a node's report to its diagnosis.
+
+        Raises InvalidArgument if the report is too large, NotFound if no diagnosis is waiting for it.
+        """
         check_network_report(report)
         awaited = self._awaited.get(report.examination_id)
         if awaited is None or awaited[0] != node_id or awaited[1].done():

@@ -24,7 +24,7 @@ class UsageCache:
         self._tasks_of: dict[str, dict[str, _Samples]] = {}
 
     def note(self, node_id: str, tasks: Iterable[pb.TaskUsage], at: datetime) -> None:
-        """Takes a node's report; tasks that are not in it any more are forgotten."""
+        """Records a node's report; tasks that are not in it any more are forgotten."""
         known = self._tasks_of.pop(node_id, {})
         current = {
             task.task_id: [*_recent(known.get(task.task_id, ()), at), (at, task.nano_cpus)] for task in tasks

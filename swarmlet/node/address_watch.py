@@ -77,7 +77,7 @@ def _has_lost_address(swarm: SwarmNode) -> bool:
 
 
 async def _new_address(membership: Membership, config: DaemonConfig) -> str:
-    """Empty if a user has chosen the old one, or there is no other yet."""
+    """Returns the node's new advertise address; empty if a user chose the old one, or there is no other."""
     if config.advertise_addr:
         # It may name an interface, which has no address for a moment.
         with suppress(InvalidArgument):

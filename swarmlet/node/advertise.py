@@ -97,7 +97,7 @@ def new_membership(
     request: pb.SwarmInitRequest | pb.SwarmJoinRequest,
     listen: str,
 ) -> Membership:
-    """With the addresses that the request has chosen instead of the daemon's."""
+    """Returns the membership, with the addresses that the request has chosen instead of the daemon's."""
     beside = config.advertise_addr if request.advertise_addr else None
     membership = Membership(identity.node_id, identity.cluster_id, address, tuple(managers), beside)
     if listen != config.listen_addr:
@@ -106,7 +106,10 @@ def new_membership(
 
 
 def with_data_path(membership: Membership, requested: str, config: DaemonConfig) -> Membership:
-    """A data path that a command has named is kept until the daemon is given another --data-path-addr."""
+    """Returns the membership with the requested data path.
+
+    One that a command has named is kept until the daemon is given another --data-path-addr.
+    """
     if requested:
         return replace(membership, data_path_addr=requested, data_path_beside=config.data_path_addr)
     if membership.data_path_addr and membership.data_path_beside != config.data_path_addr:
@@ -115,7 +118,7 @@ def with_data_path(membership: Membership, requested: str, config: DaemonConfig)
 
 
 def data_path_warnings(membership: Membership, config: DaemonConfig, feature_level: int) -> list[str]:
-    """For a node that has joined a swarm of that level."""
+    """Returns a warning if the node has a data path, which a swarm of that level ignores."""
     has_data_path = membership.data_path_addr or config.data_path_addr
     return [DATA_PATH_IGNORED] if has_data_path and feature_level < NETWORK_OPTIONS_LEVEL else []
 
@@ -176,7 +179,7 @@ def moved_to(membership: Membership, address: str) -> Membership:
 
 
 def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:
-    """`requested` is an interface, whose name may have a colon, or INTERFACE:PORT."""
+    """Returns the IP:PORT of an interface, whose name may have a colon, or of INTERFACE:PORT."""
     # The first address of each interface.
     found = dict(reversed([*_ipv4_addresses()]))
     if requested in found:
@@ -191,7 +194,10 @@ def _address_of_interface(requested: str, port: int, kind: str = "advertise") ->
 
 
 def _host_addresses() -> list[tuple[str, str]]:
-    """IPv4 addresses that others may reach: as in Docker, without loopback, link-local and an engine's."""
+    """Returns the interfaces and IPv4 addresses that others may reach.
+
+    As in Docker, that is without loopback, link-local and an engine's addresses.
+    """
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}

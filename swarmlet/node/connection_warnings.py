@@ -31,7 +31,7 @@ def certificate_remedy(identity: Identity, now: datetime) -> str:
 
 
 def containers_left_warning(node_id: str, reason: str) -> str:
-    """For a node that has left its swarm without its engine."""
+    """Returns the warning for a node that has left its swarm without its engine."""
     return (
         f"the engine does not answer ({reason}), so the swarm's containers were not removed. When it is "
         f"back, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"

@@ -350,7 +350,7 @@ class Daemon:
     async def _leave_locked(
         self, membership: Membership, request: pb.SwarmLeaveRequest
     ) -> pb.SwarmLeaveResponse:
-        """Allowed as in Docker, since a user who has lost the key must be able to start anew."""
+        """Leaves the swarm while locked, as Docker allows: a user who has lost the key must start anew."""
         if not request.force:
             raise FailedPrecondition(LOCKED)
         response = pb.SwarmLeaveResponse()
@@ -412,7 +412,7 @@ class Daemon:
             return response
 
     def _managing(self) -> tuple[SwarmNode, Manager]:
-        """Raises FailedPrecondition if this node is not a manager."""
+        """Returns the node and its manager. Raises FailedPrecondition if this node is not a manager."""
         if self.swarm is None:
             raise FailedPrecondition(NOT_IN_SWARM if self._locked is None else LOCKED)
         if self.swarm.manager is None:
@@ -420,7 +420,7 @@ class Daemon:
         return self.swarm, self.swarm.manager
 
     def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]:
-        """The cluster's state; on managers only."""
+        """Yields a backup of the cluster's state; on managers only."""
         swarm, manager = self._managing()
         from swarmlet.node.backup.recovery import backup
 
@@ -486,7 +486,7 @@ class Daemon:
         return self._busy
 
     def _outside_a_swarm(self) -> asyncio.Lock:
-        """The same lock, for operations that need a node in no swarm; raises if this one is in a swarm."""
+        """Returns the membership lock, for operations that need a node in no swarm. Raises in a swarm."""
         lock = self._membership_lock()
         if self.swarm is not None:
             raise Unavailable(ALREADY_IN_SWARM)
@@ -528,7 +528,7 @@ class Daemon:
     async def _new_keystore(
         self, choice: RuntimeChoice, identity: Identity, lock: pb.ManagerLock
     ) -> AsyncGenerator[KeyStore, None]:
-        """For a block in which the node enters a new swarm. If the block fails, the node is in none."""
+        """Yields the key store for entering a new swarm. If the block fails, the node is in none."""
         self._state.forget_swarm()
         self._state.save_runtime(choice)
         keystore = await asyncio.to_thread(KeyStore.create, self._state, identity, lock)

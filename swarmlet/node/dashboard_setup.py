@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 def make_dashboard(config: DaemonConfig, owner: Owner) -> Dashboard:
-    """Raises InvalidArgument for an invalid name, and FailedPrecondition for an unreadable certificate."""
+    """Returns the dashboard for the daemon's flags.
+
+    Raises InvalidArgument for an invalid name, and FailedPrecondition for an unreadable certificate.
+    """
     names = config.dashboard_names
     for name in names:
         if not name.isascii():

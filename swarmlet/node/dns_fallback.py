@@ -27,7 +27,7 @@ class DnsFallback:
     """The daemon's side."""
 
     def __init__(self, attachments: Path, endpoints: Path) -> None:
-        """The files that `network.attachments` and `agent.task_store` write."""
+        """Takes the paths of the files that `network.attachments` and `agent.task_store` write."""
         self._files = [str(attachments), str(endpoints)]
         self._log = attachments.with_name("deputy.log")
         self._pid_file = attachments.with_name(_PID_FILE)

@@ -24,7 +24,7 @@ _THAW_GROWTH = 1.5
 
 
 def run(main: Coroutine[object, object, None]) -> None:
-    """Like asyncio.run."""
+    """Runs `main` as `asyncio.run` does, on uvloop and with the daemon's interpreter settings."""
     # gRPC's and the journal's threads have a little to do at every write, and wait that long for the
     # interpreter's lock when the loop is busy.
     sys.setswitchinterval(_SWITCH_SECONDS)

@@ -16,7 +16,7 @@ class LazyDashboard:
     """Has the methods of `Dashboard`."""
 
     def __init__(self, config: DaemonConfig, owner: Owner) -> None:
-        """Raises as `dashboard_setup.make_dashboard` does for invalid flags."""
+        """Loads the dashboard at once only if flags configure it. Raises as `make_dashboard` does."""
         self._config = config
         self._owner = owner
         is_configured = config.dashboard_addr or config.dashboard_names or config.dashboard_cert

@@ -25,7 +25,7 @@ class _LossyLogger(structlog.PrintLogger):
 
 
 def configure_logging(level: str, log_format: str) -> None:
-    """Raises InvalidArgument for an unknown level or format."""
+    """Sets up the daemon's log. Raises InvalidArgument for an unknown level or format."""
     if level not in LEVELS:
         raise InvalidArgument(f"unknown log level {level!r}: choose one of {', '.join(LEVELS)}")
     renderers: dict[str, list[structlog.typing.Processor]] = {

@@ -305,7 +305,7 @@ class Manager:
         return self._control if options.author is None else self._control.by(options.author)
 
     async def _author_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> pb.Author:
-        """Whom another manager forwards a call for; else that manager itself."""
+        """Returns the author for whom another manager forwards a call, or else that manager itself."""
         return await forwarded_author(context) or pb.Author(
             kind=NODE, name=self.store.view.hostname(peer_of(context).node_id)
         )
@@ -360,11 +360,11 @@ class Manager:
 
     @property
     def certificate_authority(self) -> CertificateAuthority | None:
-        """Only while this manager leads."""
+        """The authority that signs nodes' certificates; None unless this manager leads."""
         return self._certificates if self.raft.is_leader else None
 
     def _leader_channel(self, leader: pb.RaftMember) -> grpc.aio.Channel:
-        """One channel, made again for another leader and after a renewal of the certificate."""
+        """Returns the channel to the leader, made again for another leader or a renewed certificate."""
         desired = (leader.node_id, leader.address, self._identity())
         if self._to_leader is None or self._to_leader[0] != desired:
             if self._to_leader is not None:
@@ -470,7 +470,10 @@ def _concerns_rights_or_cluster(change: Change) -> bool:
 
 
 def _manager_rights(node: pb.Node) -> tuple[object, ...]:
-    """`manager_status` is removed once the vote is, which completes a demotion."""
+    """Returns the fields on which a manager's rights depend.
+
+    `manager_status` is removed once the vote is, which completes a demotion.
+    """
     return node.spec.role, node.HasField("manager_status")
 
 

@@ -75,7 +75,10 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         return pb.RemoveMemberResponse()
 
     async def _check_role(self, peer: Peer) -> None:
-        """Raises NotLeader, Unavailable, or FailedPrecondition (a RefusedByLeader in `join_group`)."""
+        """Refuses a demoted manager.
+
+        Raises NotLeader, Unavailable, or FailedPrecondition (a RefusedByLeader in `join_group`).
+        """
         if self._is_demoted(peer):
             # A leader that was replaced without noticing may not know the node's newest role.
             await self._raft.barrier()

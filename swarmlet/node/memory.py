@@ -20,7 +20,7 @@ _libc = ctypes.CDLL(None)
 
 
 def tune_allocator() -> None:
-    """Call before threads start."""
+    """Limits malloc to one arena, and fixes its thresholds. Call it before threads start."""
     if not hasattr(_libc, "mallopt"):
         return
     # By default each thread has a heap of its own, for threads that allocate at once. Python's hardly do.
@@ -40,7 +40,10 @@ async def trim_periodically(is_allowed: Callable[[], bool]) -> None:
 
 
 def skip_unused_imports() -> None:
-    """Call before requests and pyroute2 are imported. Saves 7 MiB."""
+    """Keeps unused parts of libraries from being imported.
+
+    Call before requests and pyroute2 are imported. Saves 7 MiB.
+    """
     # With this, requests guesses the encoding of texts. Engines and registries send UTF-8, its default.
     sys.modules.setdefault("charset_normalizer", None)  # type: ignore[arg-type]
     warnings.filterwarnings("ignore", "Unable to find acceptable character detection")
@@ -49,7 +52,7 @@ def skip_unused_imports() -> None:
 
 
 def _defer_pyroute2_init() -> None:
-    """Its `__init__` imports all that it has, from SQLite to Wi-Fi. Now it runs only if a name needs it."""
+    """Makes pyroute2's `__init__` run only if a name needs it: it imports all, from SQLite to Wi-Fi."""
     spec = importlib.util.find_spec("pyroute2")
     assert spec is not None
     package = sys.modules["pyroute2"] = importlib.util.module_from_spec(spec)

@@ -209,7 +209,7 @@ class NodeNetwork:
         await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
 
     async def silent_nodes(self, table: EndpointTable, node_ids: Sequence[str]) -> list[str]:
-        """Implements `reachability.Probe`: on the ingress network where possible, else at a task's port."""
+        """Returns the nodes that fail a probe: on the ingress network if possible, else at a task's port."""
         answers = {} if self._plane is None else await self._plane.ping(table, node_ids)
         if others := set(node_ids) - answers.keys():
             ports = task_ports(table, others)
@@ -224,7 +224,7 @@ class NodeNetwork:
         return await self._standalone_networks.named(self._plane.guests())
 
     def table_after_reboot(self) -> EndpointTable | None:
-        """Enough for the standalone containers here to start again while no manager answers."""
+        """Returns a table that lets the standalone containers here start again while no manager answers."""
         return None if self._plane is None else self._plane.table_after_reboot()
 
     def describe(self, description: pb.NodeDescription) -> None:
@@ -299,7 +299,7 @@ class NodeNetwork:
         self._task_ports.close()
 
     def _engine_called(self) -> None:
-        """The engine has told the driver of a standalone container, or has removed a network."""
+        """Checks the standalone containers again, after the engine has reported one or removed a network."""
         self.standalone_changed()
         if self._standalone_networks is not None:
             self._standalone_networks.check_soon()

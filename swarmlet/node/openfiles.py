@@ -8,9 +8,10 @@ OPEN_FILES = 65536
 
 
 def allow_open_files() -> None:
-    """The daemon needs about six files for each container, and two for each connection that it forwards.
+    """Increases the soft limit of open files.
 
-    A manager also has a connection to every node.
+    The daemon needs about six files for each container, and two for each connection that it forwards. A
+    manager also has a connection to every node.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     desired = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)

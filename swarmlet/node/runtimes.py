@@ -37,10 +37,10 @@ _WITHOUT = "run the swarmlet daemon with --runtime process"
 
 
 async def decide(config: DaemonConfig) -> RuntimeChoice:
-    """For a new node: "auto" means docker on a host that has an engine, else process.
+    """Chooses a new node's runtime: "auto" means docker on a host that has an engine, else process.
 
-    Raises InvalidArgument for an unknown name, and FailedPrecondition with advice for an engine
-    that cannot be used.
+    Raises InvalidArgument for an unknown name, and FailedPrecondition with advice for an engine that cannot
+    be used.
     """
     if config.runtime not in ("auto", "docker", "process"):
         raise InvalidArgument(f"unknown runtime {config.runtime!r}: choose auto, docker or process")
@@ -104,7 +104,7 @@ def _expected(config: DaemonConfig, state: StateDir, kept: RuntimeChoice | None)
 def make_runtime(
     choice: RuntimeChoice, config: DaemonConfig, *, owner: str, hostname: str, directory: Path
 ) -> Runtime:
-    """The engine need not answer yet. `directory` is for the files of tasks."""
+    """Returns the chosen runtime. The engine need not answer yet. `directory` is for the files of tasks."""
     if choice.runtime == "docker":
         from swarmlet.runtime.docker.runtime import DockerRuntime
 
@@ -120,7 +120,7 @@ def make_runtime(
 
 
 def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], None]) -> ImageCleanup | None:
-    """Has the runtime watch its engine's disk until it is closed; None if it has no engine."""
+    """Starts the cleanup of images, which runs until the runtime is closed; None without an engine."""
     if runtime.name != "docker":
         return None
     from swarmlet.runtime.docker.runtime import DockerRuntime

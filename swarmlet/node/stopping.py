@@ -76,7 +76,7 @@ async def _systemd_is_stopping() -> bool:
 
 
 async def depart(swarm: SwarmNode | None, *, is_shutdown: bool, restart_grace: timedelta) -> None:
-    """Call before the node is stopped."""
+    """Announces a shutdown or restart, and hands leadership over. Call it before the node is stopped."""
     if swarm is None or swarm.error:
         return
     if is_shutdown:
@@ -143,7 +143,10 @@ def _is_starting(task: pb.Task) -> bool:
 
 
 async def _step_down(manager: Manager) -> None:
-    """Spares the others the election timeout. Of two managers, the other could not lead alone."""
+    """Hands leadership over, which saves the others the election timeout.
+
+    Of two managers, the other could not lead alone.
+    """
     from swarmlet.node.membership import hand_over
 
     raft = manager.raft

@@ -145,7 +145,7 @@ class SwarmNode:
 
     @property
     def identity(self) -> Identity:
-        """The present one."""
+        """The node's present identity."""
         return self._renewer.identity
 
     @property
@@ -174,7 +174,10 @@ class SwarmNode:
     # ---- life
 
     async def start(self) -> None:
-        """Raises an error that keeps the manager from starting; the agent starts without any manager."""
+        """Starts the network, the manager if this node is one, and the agent.
+
+        Raises an error that keeps the manager from starting; the agent starts without any manager.
+        """
         await self.network.start()
         if self.identity.role == pb.NODE_ROLE_MANAGER:
             await self._start_manager()
@@ -225,7 +228,7 @@ class SwarmNode:
             response.managers.extend(pb.ManagerAddress(address=a) for a in self.membership.managers)
 
     async def stop(self) -> None:
-        """The swarm's tasks keep running."""
+        """Stops the agent, the manager and the network. The swarm's tasks keep running."""
         self._is_stopping = True
         await cancel(*self._tasks)
         await self.agent.stop()
@@ -291,7 +294,7 @@ class SwarmNode:
         return self._certificate_error() or no_response(self.membership.managers, seconds)
 
     def _certificate_error(self) -> str:
-        """`certificate_remedy` if this node's certificate is not valid; empty otherwise.
+        """Returns `certificate_remedy` if this node's certificate is not valid; empty otherwise.
 
         Only after some time without a leader: a node that becomes leader renews its own certificate.
         """
@@ -418,7 +421,10 @@ class SwarmNode:
             log.warning("certificate not renewed after locking; retrying later", error=str(error))
 
     async def renew_expired(self) -> None:
-        """For a leader: other nodes cannot connect until its certificate is valid. Raises SwarmletErrors."""
+        """Renews the certificate if it has expired.
+
+        Raises SwarmletErrors. A leader needs this: other nodes cannot connect until its certificate is valid.
+        """
         if self._renewer.is_expired:
             await self._renewer.renew()
 
@@ -539,12 +545,12 @@ class RoleFollower:
         self._wanted = self.certified()
 
     def wants(self, role: pb.NodeRole.ValueType) -> None:
-        """The leader wants this role."""
+        """Records the role that the leader wants this node to have."""
         self._wanted = role
         self._reported.set()
 
     def manager_ended(self) -> None:
-        """The raft group has removed this manager, whichever role the leader wants by now."""
+        """Makes the follower check the role again, after the raft group has removed this manager."""
         self._reported.set()
 
     async def run(self) -> None:

@@ -89,7 +89,10 @@ class Core(LeaderRole, FollowerRole):
             self._start_election(transfer=True)
 
     def _on_leader_message(self, sender: str, message: pb.RaftMessage) -> None:
-        """Raises LogDiverged: following this leader may drop the last copy of acknowledged entries."""
+        """Handles entries or a part of a snapshot from the leader.
+
+        Raises LogDiverged: following this leader may drop the last copy of acknowledged entries.
+        """
         if (index := self._first_contradiction(message)) is not None:
             self.observe_generation(message.generation)
             if self.was_superseded:
@@ -155,7 +158,7 @@ class Core(LeaderRole, FollowerRole):
         return self.applied_index < self.commit_index or self._replicate_now
 
     def deadline(self) -> float:
-        """When, on the engine's clock, the next round is due if nothing happens."""
+        """Returns when, on the engine's clock, the next round is due if nothing happens."""
         if self.state == LEADER:
             return min(self._heartbeat_due, self._commit_notify_by)
         if self.node_id not in self.members:

@@ -25,7 +25,10 @@ class RaftFiles:
     """Journal and snapshot of one manager in a directory. Blocking."""
 
     def __init__(self, directory: Path, keys: KeyRing) -> None:
-        """Raises JournalCorrupt, SnapshotCorrupt, LogDiverged, SealBroken (a key is missing) or OSError."""
+        """Opens the journal and the snapshot.
+
+        Raises JournalCorrupt, SnapshotCorrupt, LogDiverged, SealBroken (a key is missing) or OSError.
+        """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         # A process that was killed may have renamed a file without syncing the directory.
         sync_directory(directory)
@@ -43,7 +46,10 @@ class RaftFiles:
 
 
 def open_journal(directory: Path, keys: KeyRing, *, read_only: bool = False) -> Journal:
-    """Raises JournalCorrupt if the journal lacks what was synced to it, and what `Journal` raises."""
+    """Opens the directory's journal.
+
+    Raises JournalCorrupt if the journal lacks what was synced to it, and what `Journal` raises.
+    """
     path = directory / JOURNAL
     if not path.exists() and any((directory / name).exists() for name in (SNAPSHOT, WATERMARK)):
         raise JournalCorrupt(f"{path} is missing, and with it changes that this manager had acknowledged")
@@ -56,6 +62,6 @@ def note_diverged(directory: Path, error: LogDiverged) -> None:
 
 
 def check_not_diverged(directory: Path) -> None:
-    """Raises the error that was noted, if any."""
+    """Raises LogDiverged if an earlier run has recorded that this log differs from the leader's."""
     if (directory / DIVERGED).exists():
         raise LogDiverged((directory / DIVERGED).read_text(errors="replace"))

@@ -160,7 +160,10 @@ class Elections(EngineState):
             self.was_removed = True
 
     def observe_generation(self, generation: int) -> None:
-        """Call when this manager hears, outside of the protocol, that it is not part of a newer group."""
+        """Marks this manager as superseded if `generation` is newer than that of its group.
+
+        Call it when this manager learns, outside of the protocol, that it is not part of that group.
+        """
         if generation > self.generation:
             self.was_superseded = self.was_removed = True
 

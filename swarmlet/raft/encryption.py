@@ -43,7 +43,10 @@ class FileSeal:
     def read(
         cls, header: bytes, magic: bytes, keys: KeyRing, path: Path, corrupt: type[SwarmletError]
     ) -> FileSeal:
-        """From a file's first HEADER_BYTES. Raises `corrupt`, or SealBroken when the key is not there."""
+        """Reads the seal from a file's first HEADER_BYTES.
+
+        Raises `corrupt`, or SealBroken when the key is not there.
+        """
         what = f"{path} is not a raft {magic[2:6].decode().lower()} of this version"
         if header[:_MAGIC_BYTES] != magic:
             if header[: _MAGIC_BYTES - 1] == magic[:-1] and len(header) >= _MAGIC_BYTES:
@@ -71,5 +74,5 @@ class FileSeal:
         return self.key.seal(data, self.names + place)
 
     def open(self, sealed: bytes, place: bytes) -> bytes:
-        """Raises SealBroken."""
+        """Decrypts the part of the file at `place`. Raises SealBroken."""
         return self.key.open(sealed, self.names + place)

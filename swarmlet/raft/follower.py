@@ -114,14 +114,17 @@ class FollowerRole(Elections):
             self._send_log_position(incoming, chunk.round)
 
     def part_written(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
-        """Call when a part is in its file. After the last one, `incoming` stays busy: it is installed."""
+        """Acknowledges a part of a snapshot that is in its file.
+
+        After the last one, `incoming` stays busy: it is installed.
+        """
         incoming.size += len(chunk.data)
         incoming.is_busy = chunk.last
         if incoming is self._incoming:
             self._send_log_position(incoming, chunk.round)
 
     def refuse_snapshot(self, incoming: IncomingSnapshot) -> None:
-        """Call when the snapshot is damaged or cannot be kept: the leader is asked for all of it again."""
+        """Drops a snapshot that is damaged or cannot be kept: the leader is asked for all of it again."""
         if incoming is self._incoming:
             self._incoming = None
 

@@ -217,7 +217,7 @@ class LeaderRole(Elections):
         self._send_chunk(peer, transfer, data, is_last=is_last)
 
     def part_not_read(self, peer: str, transfer: SnapshotTransfer) -> None:
-        """Call when the snapshot could not be read: the next heartbeat starts the transfer again."""
+        """Drops a transfer whose snapshot could not be read: the next heartbeat starts it again."""
         if self._transfers.get(peer) is transfer:
             del self._transfers[peer]
 
@@ -274,7 +274,7 @@ class LeaderRole(Elections):
             self._postpone_election()
 
     def begin_read(self) -> tuple[int, int]:
-        """For a linearizable read: the round that must be confirmed, the index that must be applied."""
+        """Begins a linearizable read. Returns the round to be confirmed and the index to be applied."""
         self._replicate_now = True
         return self._round + 1, self.commit_index
 
@@ -283,7 +283,7 @@ class LeaderRole(Elections):
         return self._majority_value(self._peer_rounds, float("inf"), 0)
 
     def answering(self) -> frozenset[str]:
-        """Members heard within one election timeout, this leader included."""
+        """Returns the members that answered within one election timeout, this leader included."""
         since = self.now() - self._settings.election_seconds_max
         heard = self.heard_at
         return frozenset(m for m in self.members if m == self.node_id or heard.get(m, float("-inf")) >= since)

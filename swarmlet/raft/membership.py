@@ -59,7 +59,7 @@ class MembershipChanges:
     _lock: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     async def add(self, member: pb.RaftMember) -> None:
-        """See `RaftNode.add_member`."""
+        """Lets a manager catch up and gives it a vote, or changes its address. See `RaftNode.add_member`."""
         self.check_leads()
         known_address = self.core.members.get(member.node_id)
         if known_address == member.address:
@@ -93,7 +93,7 @@ class MembershipChanges:
             await asyncio.sleep(POLL_SECONDS)
 
     async def remove(self, node_id: str) -> None:
-        """See `RaftNode.remove_member`."""
+        """Removes a manager's vote. See `RaftNode.remove_member`."""
         self.check_leads()
         if node_id == self.core.node_id:
             raise FailedPrecondition("the leader cannot remove itself: transfer the leadership first")
@@ -114,7 +114,10 @@ class MembershipChanges:
                     await asyncio.sleep(POLL_SECONDS)
 
     def _check_removal(self, node_id: str) -> None:
-        """A removal counts as soon as it is in the log: a majority of the rest must be there to commit it."""
+        """Raises FailedPrecondition unless a majority of the other members answers.
+
+        A removal counts as soon as it is in the log: a majority of the rest must be there to commit it.
+        """
         remaining = frozenset(self.core.members) - {node_id}
         if not keeps_majority(remaining, self.core.answering()):
             raise FailedPrecondition(LOSS_OF_QUORUM)

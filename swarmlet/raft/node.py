@@ -49,7 +49,10 @@ class PeerTransport(Protocol):
     """Carries messages between managers: in order, without duplicates, nothing across a reconnect."""
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
-        """Node ids and addresses to keep connections to; tells PeerEvents when these open and close."""
+        """Sets the node ids and addresses to keep connections to.
+
+        Tells PeerEvents when these open and close.
+        """
 
     def send(self, peer: str, message: pb.RaftMessage) -> None:
         """Queues a message; it is lost, with everything behind it, when the connection breaks."""
@@ -186,7 +189,7 @@ class RaftNode:
 
     @property
     def log_bytes(self) -> int:
-        """On disk."""
+        """The size of the journal on disk."""
         return self._files.journal.held_bytes
 
     @property
@@ -209,15 +212,15 @@ class RaftNode:
         return [pb.RaftMember(node_id=k, address=v) for k, v in self.core.members.items()]
 
     def peer_addresses(self) -> Sequence[str]:
-        """Addresses of the managers that this one keeps connections to, the leader's first."""
+        """Returns the addresses of the managers that this one keeps connections to, the leader's first."""
         peers = dict(self.core.peers)
         leader = peers.pop(self.core.leader_id or "", "")
         return [leader, *peers.values()] if leader else [*peers.values()]
 
     def superseded(self, generation: int) -> None:
-        """Call when the leader of a group of this generation says that this node is not one of its managers.
+        """Ends `run` if this manager's group is older than `generation`.
 
-        Ends `run` if this manager's group is older; otherwise nothing happens.
+        Call it when the leader of that group says that this node is not one of its managers.
         """
         self._on_core(lambda: self.core.observe_generation(generation))
 
@@ -251,7 +254,10 @@ class RaftNode:
         return await self._waiters.leadership(seen)
 
     async def wait_applied(self, index: int) -> None:
-        """Raises Unavailable when this manager stops before."""
+        """Waits until the entry at `index` is applied here.
+
+        Raises Unavailable if this manager stops before.
+        """
         await self._waiters.applied(index)
 
     async def reseal(self) -> None:
@@ -333,7 +339,7 @@ class RaftNode:
     # ---- the driver
 
     async def run(self) -> None:
-        """Takes part until cancelled. Raises RaftStopped when this manager must not go on."""
+        """Takes part in the group until cancelled. Raises RaftStopped when this manager must not go on."""
         self._update_peers()
         self._ended = self._loop.create_future()
         self._wake()
@@ -395,7 +401,7 @@ class RaftNode:
             self._fail(error)
 
     def _sync(self) -> None:
-        """In a thread."""
+        """Syncs the journal, and records how long that took. Runs in a thread."""
         began = time.perf_counter()
         self._files.journal.sync()
         self.sync_seconds.observe(time.perf_counter() - began)
@@ -447,7 +453,7 @@ class RaftNode:
             self._ended.set_exception(error)
 
     def _set_alarm(self) -> None:
-        """For the next round if nothing happens. An earlier alarm is kept: it sets the next one."""
+        """Sets the timer for the next round. An earlier timer is kept: it sets the next one."""
         due = self.core.deadline()
         if due < self._alarm_at:
             if self._alarm is not None:

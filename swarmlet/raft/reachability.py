@@ -34,7 +34,10 @@ class Reachability:
         self._disconnected_at[peer] = now
 
     def leader_is(self, leader: str | None, now: float) -> None:
-        """Called in every round; the first call is when this manager began to take part."""
+        """Records whether there is a leader.
+
+        Called in every round; the first call is when this manager began to take part.
+        """
         if self._since is None:
             self._since = now
         if leader is not None:

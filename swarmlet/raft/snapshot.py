@@ -134,13 +134,13 @@ class SnapshotSource(Protocol):
 
     @property
     def size(self) -> int:
-        """Of the bytes that go from manager to manager."""
+        """The number of bytes that go from manager to manager."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """At least one and at most `size` of those bytes. Raises SnapshotCorrupt or OSError."""
+        """Returns between one and `size` bytes from `offset` on. Raises SnapshotCorrupt or OSError."""
 
     def state(self) -> Iterator[bytes]:
-        """Raises SnapshotCorrupt, at the latest at its end, or OSError."""
+        """Yields the encoded state in parts. Raises SnapshotCorrupt, at the latest at its end, or OSError."""
 
 
 class SnapshotReader:
@@ -213,7 +213,7 @@ class SnapshotWriter:
             del self._buffer[:PIECE_BYTES]
 
     def finish(self) -> None:
-        """Call after the last `write`. The file is durable on return, but not in its place yet."""
+        """Writes the last part and syncs the file, which is not in its place yet."""
         self._write_piece(bytes(self._buffer), is_last=True)
         self._buffer.clear()
         self._file.sync()
@@ -223,11 +223,11 @@ class SnapshotWriter:
         return SnapshotReader(self._file.descriptor(), self._place, KeyRing(self.seal.key))
 
     def commit(self) -> None:
-        """Durable on return."""
+        """Replaces the old snapshot with this one. Durable on return."""
         self._file.commit()
 
     def discard(self) -> None:
-        """Safe to call at any time, also again."""
+        """Removes the new file, unless it was committed. Safe to call again."""
         self._file.discard()
 
     def _write_piece(self, piece: bytes, *, is_last: bool) -> None:
@@ -264,7 +264,7 @@ class SnapshotFile:
         return SnapshotWriter(self._path, self._keys)
 
     def write(self, snapshot: Snapshot, state: Iterable[bytes]) -> None:
-        """Durable on return. Raises OSError; the old snapshot is then still there."""
+        """Replaces the snapshot. Durable on return. Raises OSError; the old snapshot is then still there."""
         self._write(encoded(snapshot, state))
 
     def keep(self, writer: SnapshotWriter) -> None:

@@ -66,7 +66,7 @@ class SnapshotManager:
         self._kept = self.files.snapshot.last_index if self.files.snapshot is not None else 0
 
     def start_due_work(self) -> None:
-        """Called once per round."""
+        """Starts a snapshot or a rewrite of the journal if one is due. Called once per round."""
         takes = self._taking is None and self.core.snapshot_is_due()
         rewrites = self._rewriting is None and self.files.journal.may_shrink
         if not (takes or rewrites) or asyncio.get_running_loop().time() < self._not_before:
@@ -80,7 +80,7 @@ class SnapshotManager:
         await self._background.cancel()
 
     def discard_leftovers(self) -> None:
-        """Blocking. Call it when the threads have ended."""
+        """Removes the files of unfinished transfers. Blocking. Call it when the threads have ended."""
         for writer in self._writers.values():
             writer.discard()
         self._writers.clear()
@@ -114,7 +114,10 @@ class SnapshotManager:
             writer.discard()
 
     def keep(self, last_index: int, writer: SnapshotWriter) -> None:
-        """In a thread. Keeps the newer one if this manager's own and the leader's are ready together."""
+        """Makes the written snapshot the current one, unless that is as new.
+
+        Runs in a thread. This manager's own snapshot and the leader's may be ready together.
+        """
         with self._lock:
             if last_index > self._kept:
                 self.files.snapshot_file.keep(writer)

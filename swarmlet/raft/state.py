@@ -66,9 +66,10 @@ class RaftSettings:
     """The most that these entries may take up."""
 
     def tuned(self, config: pb.RaftConfig) -> RaftSettings:
-        """These settings as a cluster's spec changes them. A tick is `heartbeat_seconds`; 0 changes nothing.
+        """Returns these settings as a cluster's spec changes them.
 
-        Election timeouts never get shorter, nor fewer heartbeats long: busy managers would depose each other.
+        A tick is `heartbeat_seconds`; 0 changes nothing. Election timeouts never get shorter, nor fewer
+        heartbeats long: busy managers would depose each other.
         """
         heartbeat_ticks = min(max(config.heartbeat_tick, 1), HEARTBEAT_TICKS_MAX)
         factor = max(min(config.election_tick, ELECTION_TICKS_MAX) / ELECTION_TICKS, heartbeat_ticks)
@@ -97,7 +98,7 @@ SendFunction = Callable[[str, pb.RaftMessage, bool], None]
 
 
 def _renamed(name: str) -> Any:
-    """PySyncObj's private attribute `name`, to be read and set."""
+    """Returns a property that reads and sets PySyncObj's private attribute `name`."""
     theirs = f"_SyncObj__{name}"
     return property(attrgetter(theirs), lambda state, value: setattr(state, theirs, value))
 
@@ -152,10 +153,16 @@ class SnapshotCarrier(Protocol):
     """
 
     def read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
-        """Answered by `part_read` with what follows `transfer.acknowledged`, or by `part_not_read`."""
+        """Begins to read the next part for a peer.
+
+        Answered by `part_read` with what follows `transfer.acknowledged`, or by `part_not_read`.
+        """
 
     def write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
-        """Answered by `part_written`, and after the last part also by `install` or `refuse_snapshot`."""
+        """Begins to write a part from the leader.
+
+        Answered by `part_written`, and after the last part also by `install` or `refuse_snapshot`.
+        """
 
 
 class EngineState(SyncObj):  # type: ignore[misc]
@@ -270,7 +277,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._settings = settings
 
     def now(self) -> float:
-        """Seconds, on a clock that only runs forward."""
+        """Returns the seconds of a monotonic clock."""
         return time.monotonic()
 
     def _set_commit(self, index: int) -> None:
@@ -454,7 +461,7 @@ def checksum(command: bytes) -> int:
 
 
 def members_after(change: pb.MembershipChange, members: Mapping[str, str]) -> dict[str, str]:
-    """Node ids and addresses of the members once `change` is in the log."""
+    """Returns the node ids and addresses of the members once `change` is in the log."""
     member = change.member
     if change.action == pb.MembershipChange.RESET:
         return {member.node_id: member.address}

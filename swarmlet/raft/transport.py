@@ -66,7 +66,10 @@ class StreamTransport:
                 link.task = self._calling.begin(link.run())
 
     def send(self, peer: str, message: pb.RaftMessage) -> None:
-        """A message must not be changed after the first call with it."""
+        """Sends a message, or drops it if the peer is not connected.
+
+        A message must not be changed after the first call with it.
+        """
         link = self._links.get(peer)
         if link is None or not link.is_open:
             return
@@ -99,7 +102,7 @@ class _Link:
         return self._call is not None and self._call.is_open
 
     def send(self, frame: bytes) -> None:
-        """Only while the link is open."""
+        """Sends a frame, or closes the link if too much is waiting. The link must be open."""
         assert self._call is not None
         if len(frame) > MESSAGE_BYTES_MAX or self._call.waiting_bytes + len(frame) > QUEUE_BYTES_MAX:
             log.warning(
@@ -125,7 +128,7 @@ class _Link:
             await asyncio.sleep(backoff.next_seconds() * self.rng.uniform(0.5, 1.0))
 
     async def _stream(self) -> bool:
-        """One connection from its beginning to its end; True when the peer had let this manager in."""
+        """Opens one connection and waits for its end. Returns whether the peer had accepted this manager."""
         call = _Call()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):

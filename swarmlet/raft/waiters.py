@@ -41,16 +41,16 @@ class Waiters:
         return self._changes
 
     async def applied(self, index: int) -> None:
-        """Raises Unavailable when this manager stops before."""
+        """Waits until the entry at `index` is applied. Raises Unavailable if this manager stops before."""
         if self._core.applied_index < index:
             await self._round(0, index)
 
     async def read(self) -> None:
-        """Raises NotLeader or Unavailable; the caller limits the time."""
+        """Waits until a read is linearizable. Raises NotLeader or Unavailable; the caller limits the time."""
         await self._round(*self._core.begin_read())
 
     async def next_round(self) -> None:
-        """Raises Unavailable when this manager stops before."""
+        """Waits for the end of the next round. Raises Unavailable if this manager stops before."""
         await self._round(0, 0)
 
     async def _round(self, confirmed: int, applied: int) -> None:

@@ -198,21 +198,24 @@ class Journal:
         return self._rewrite
 
     def finish_rewrite(self, rewrite: JournalRewrite) -> None:
-        """Has the next sync put the new file in the journal's place, unless a newer rewrite has begun."""
+        """Makes the next sync put the new file in the journal's place, unless a newer rewrite has begun."""
         if rewrite is self._rewrite:
             rewrite.is_written = True
         else:
             rewrite.discard()
 
     def abandon_rewrite(self, rewrite: JournalRewrite) -> None:
-        """Call when the new file could not be written: the journal's file stays as it is."""
+        """Discards a new file that could not be written. The journal's file stays as it is."""
         rewrite.discard()
         if rewrite is self._rewrite:
             self._rewrite = None
             self._may_shrink = True
 
     def _try_switch(self) -> bool:
-        """False when the rewritten file could not be completed; the old one is then still good."""
+        """Switches to the rewritten file, if one is ready, and returns whether it did.
+
+        If that file cannot be completed, the old one is still good.
+        """
         rewrite = self._ready
         if rewrite is None:
             return False
@@ -463,7 +466,7 @@ class JournalRewrite:
         """Records that the journal got since this rewrite began."""
 
     def write(self) -> None:
-        """Durable on return, but still beside the file in use."""
+        """Writes and syncs the new file, beside the one in use."""
         self._file = AtomicFile(self._path)
         self._file.write(self.seal.header())
         payload: list[bytes] = []
@@ -532,7 +535,7 @@ def _decode_records(payload: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _encode_frame(seal: FileSeal, sequence: int, payload: bytes) -> list[bytes]:
-    """In parts to be written one after the other; a small frame is a single part."""
+    """Returns a sealed frame in parts, to be written in order; a small frame is a single part."""
     starts = range(0, len(payload), PIECE_BYTES)
     sealed = [
         seal.seal(

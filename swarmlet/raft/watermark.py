@@ -34,7 +34,7 @@ class WatermarkFile:
         self._fd: int | None = None
 
     def read(self) -> Watermark | None:
-        """None if there is none, or it is not whole. Raises OSError."""
+        """Returns the watermark; None if there is none, or it is damaged. Raises OSError."""
         try:
             data = self.path.read_bytes()
         except FileNotFoundError:
@@ -45,7 +45,7 @@ class WatermarkFile:
         return Watermark(*_FIELDS.unpack(fields))
 
     def write(self, mark: Watermark) -> None:
-        """Never fails: the journal is durable by now, and an older watermark is still true."""
+        """Writes the watermark and ignores errors: the journal is durable, an older mark is still true."""
         fields = _FIELDS.pack(*mark)
         with contextlib.suppress(OSError):
             if self._fd is None:

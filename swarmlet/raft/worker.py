@@ -41,7 +41,10 @@ class Worker:
         return await done
 
     def begin(self, call: Callable[[], object], then: Callable[[BaseException | None], None]) -> None:
-        """`then` is called on the loop when `call` has ended, with what it raised."""
+        """Queues `call` for the thread.
+
+        `then` is called on the loop when it has ended, with what it raised.
+        """
         self._jobs.put((call, lambda _, error: then(error)))
 
     async def stop(self) -> None:

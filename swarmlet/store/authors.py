@@ -45,7 +45,10 @@ def controller(name: str) -> pb.Author:
 
 @contextmanager
 def acting_as(author: pb.Author | None) -> Iterator[None]:
-    """Not around a `yield`: a generator runs in the context of whoever asks for its next value."""
+    """Records `author` for the changes made in the block.
+
+    Do not use it around a `yield`: a generator runs in the context of whoever asks for its next value.
+    """
     token = _author.set(author)
     try:
         yield
@@ -54,7 +57,10 @@ def acting_as(author: pb.Author | None) -> Iterator[None]:
 
 
 def current_author() -> pb.Author:
-    """Outside `acting_as` it is the swarm itself, which for example marks nodes as down."""
+    """Returns the author of the present changes.
+
+    Outside `acting_as` it is the swarm itself, which for example marks nodes as down.
+    """
     return _author.get() or _SWARM
 
 

@@ -15,7 +15,7 @@ from swarmlet.store.transaction import Transaction
 
 
 def repository_of(view: Tables) -> pb.BackupConfig:
-    """Raises FailedPrecondition if the swarm has no repository."""
+    """Returns the swarm's backup settings. Raises FailedPrecondition if it has no repository."""
     config = (view.cluster() or pb.Cluster()).spec.backup
     if not config.repository:
         raise FailedPrecondition(
@@ -37,7 +37,7 @@ def credentials_of(view: Tables, config: pb.BackupConfig, data: bytes | None = N
 
 
 def job_of(view: Tables, key: str) -> BackupJob | None:
-    """None if there is no such job any more."""
+    """Returns the backup job with this key; None if it no longer exists."""
     cluster = view.cluster()
     if cluster is None or not cluster.spec.backup.repository:
         return None

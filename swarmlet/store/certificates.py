@@ -35,20 +35,23 @@ def coverage_of(certificate: pb.Certificate) -> object:
 
 
 def challenge_thumbprint(view: Tables) -> str:
-    """Nodes answer the challenge TOKEN with TOKEN.THUMBPRINT. Empty until a name needs an authority."""
+    """Returns the ACME account's thumbprint; empty until a name needs an authority.
+
+    Nodes answer the challenge TOKEN with TOKEN.THUMBPRINT.
+    """
     cluster = view.cluster()
     return "" if cluster is None else cluster.acme_account.thumbprint
 
 
 def forget_attempt(certificate: pb.Certificate) -> None:
-    """Changes a copy: what was done to get the next certificate, and what stood in the way, is over."""
+    """Clears the order and the failures of the last attempt. Call it on a copy of the stored object."""
     certificate.ClearField("order")
     certificate.ClearField("failure")
     certificate.ClearField("unreachable")
 
 
 def hide_keys(certificate: pb.Certificate) -> None:
-    """Changes a copy that leaves the managers."""
+    """Removes the private keys from a copy that leaves the managers."""
     if certificate.HasField("issued"):
         certificate.issued.ClearField("key_pem")
     if certificate.HasField("order"):

@@ -30,12 +30,15 @@ def digest_of(spec: pb.ServiceSpec) -> str:
 
 
 def interval_of(services: Sequence[pb.Service]) -> timedelta:
-    """Services that follow the same tag share its checks, at the shortest of their intervals."""
+    """Returns the shortest check interval of services that follow the same tag: they share its checks."""
     return timedelta(microseconds=min(service.spec.follow_image_ns for service in services) // 1_000)
 
 
 def next_turn(name: str, interval: timedelta, after: datetime) -> datetime:
-    """Every tag has a moment of its own within the interval, which spreads the requests out."""
+    """Returns the tag's first regular check after `after`.
+
+    Every tag has a moment of its own within the interval, which spreads the requests out.
+    """
     offset = interval * (zlib.crc32(name.encode()) / 2**32)
     return after + interval - (after - _EPOCH - offset) % interval
 

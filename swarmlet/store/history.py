@@ -54,7 +54,7 @@ class History:
     # ---- reading
 
     def records_after(self, index: int) -> list[Record]:
-        """Oldest first."""
+        """Returns the audit records after a raft index, oldest first."""
         newer = (
             takewhile(lambda record: record.raft_index > index, reversed(log))
             for log in (self._by_clients, self._own)
@@ -62,7 +62,7 @@ class History:
         return list(heapq.merge(*newer, key=lambda record: record.raft_index, reverse=True))[::-1]
 
     def revisions_of(self, service_id: str) -> list[pb.ServiceRevision]:
-        """Oldest first; the caller's own copies."""
+        """Returns copies of the service's revisions, oldest first."""
         return [pb.ServiceRevision.FromString(data) for data in self._revisions.get(service_id, ())]
 
     def has_revisions(self, service_id: str) -> bool:
@@ -130,7 +130,7 @@ class History:
                 del self._version_counts[version_id]
 
     def snapshot(self) -> Iterator[pb.StoreSnapshot]:
-        """A consistent copy, cheap to take, in parts of one entry. It may be iterated in a thread."""
+        """Returns a consistent copy, cheap to take, in parts of one entry. It may be iterated in a thread."""
         return _parts([*self._by_clients, *self._own], list(self._revisions.values()))
 
 

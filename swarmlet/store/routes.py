@@ -19,7 +19,7 @@ class ServiceRoute(NamedTuple):
 
 
 def all_routes(view: Tables) -> list[ServiceRoute]:
-    """By host and path."""
+    """Returns the routes of all services, sorted by host and path."""
     services = view.services.find("routed", True)
     found = (ServiceRoute(route, each) for each in services for route in each.spec.endpoint_spec.routes)
     return sorted(found, key=lambda each: (each.route.host, each.route.path))

@@ -17,6 +17,6 @@ def are_paused(view: Tables) -> bool:
 
 
 def check_not_paused(view: Tables) -> None:
-    """Raises FailedPrecondition."""
+    """Raises FailedPrecondition while schedules are paused."""
     if are_paused(view):
         raise FailedPrecondition(SCHEDULES_PAUSED)

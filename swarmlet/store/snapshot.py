@@ -32,7 +32,7 @@ def encoded_state(
     operations: Iterable[tuple[str, int]],
     history: Iterable[pb.StoreSnapshot] = (),
 ) -> Iterator[bytes]:
-    """In parts of about PART_BYTES, which only a single large object exceeds."""
+    """Yields the encoded state in parts of about PART_BYTES, which only a single large object exceeds."""
     records: list[bytes] = []
     size = 0
     entries = (entry.SerializeToString(deterministic=True) for entry in history)
@@ -69,7 +69,10 @@ class Restoring:
         self._unread = b""
 
     def feed(self, data: bytes) -> None:
-        """Raises ValueError if this is no snapshot of this version, VersionTooOld if it needs a newer one."""
+        """Decodes the next part of a snapshot.
+
+        Raises ValueError if this is no snapshot of this version, VersionTooOld if it needs a newer one.
+        """
         data = self._unread + data if self._unread else data
         position = 0
         while (found := _next_record(data, position)) is not None:
@@ -79,7 +82,10 @@ class Restoring:
         self._unread = data[position:]
 
     def finish(self) -> None:
-        """Raises ValueError, with nothing changed, when the last object is incomplete."""
+        """Installs the decoded state.
+
+        Raises ValueError, with nothing changed, if the last object is incomplete.
+        """
         if self._unread:
             raise ValueError("not a snapshot of the store: it ends within an object")
         self._install(self._tables, self._operations)
@@ -110,7 +116,7 @@ class Restoring:
 
 
 def _next_record(data: bytes, position: int) -> tuple[int, int, int] | None:
-    """Tag, start and end of the record at `position`; None if `data` does not hold all of it."""
+    """Returns tag, start and end of the record at `position`; None if `data` does not hold all of it."""
     if position + 2 > len(data):
         return None
     tag = data[position]

@@ -91,7 +91,7 @@ class Store:
 
     @contextmanager
     def listening(self, listener: Listener) -> Iterator[None]:
-        """`listen` until the context ends."""
+        """Passes all changes to the listener until the block ends."""
         self.listen(listener)
         try:
             yield
@@ -258,7 +258,10 @@ class Store:
         self._check_nodes(transaction)
 
     def _check_names(self, transaction: pb.Transaction, changed: set[tuple[str, str]]) -> None:
-        """Names are unique after the transaction; within it they may pass from one object to another."""
+        """Raises AlreadyExists unless names are unique after the transaction.
+
+        Within it they may pass from one object to another.
+        """
         given: set[tuple[str, str]] = set()
         for change in transaction.changes:
             value = unwrap(change.object)
@@ -334,16 +337,17 @@ class Store:
             del self._operations[next(iter(self._operations))]
 
     def snapshot(self) -> Iterator[bytes]:
-        """A consistent copy, cheap to take. Iterating over it, which may be in a thread, encodes it.
+        """Returns a consistent copy of the state, cheap to take.
 
-        The same log gives the same bytes on every manager.
+        Iterating over it, which may be in a thread, encodes it. The same log gives the same bytes on every
+        manager.
         """
         return encoded_state(
             self.view.all_objects(), list(self._operations.items()), self.view.history.snapshot()
         )
 
     def begin_restore(self, index: int) -> Restoring:
-        """Implements `consensus.StateMachine`; at the end watchers are told to start over."""
+        """Returns the decoder for a snapshot, which replaces the state and then makes watchers start over."""
 
         def install(tables: Tables, operations: dict[str, int]) -> None:
             self.view.exchange(tables)

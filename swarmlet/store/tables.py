@@ -96,12 +96,12 @@ class Table(Generic[T]):
         return self._by_id.get(object_id)
 
     def by_name(self, name: str) -> T | None:
-        """Only for kinds whose names are unique."""
+        """Returns the object with this name, if any. Only for kinds whose names are unique."""
         object_id = self._by_name.get(name)
         return None if object_id is None else self._by_id[object_id]
 
     def find(self, index: str, key: object) -> list[T]:
-        """Objects under `key` of an index, in the order in which they were added there.
+        """Returns the objects under `key` of an index, in the order in which they were added there.
 
         That order is this manager's own (a restored snapshot has the order of creation): callers that need
         the same order on every manager have to sort.
@@ -116,7 +116,7 @@ class Table(Generic[T]):
         return list(self._by_key[index])
 
     def revision(self, index: str, key: object) -> int:
-        """Changes whenever an object under `key` is added, replaced or removed; 0 if there is none.
+        """Returns a number that changes with every change of the objects under `key`; 0 if there are none.
 
         This manager's own, like the order of `find`. Only for followed indexes.
         """
@@ -188,7 +188,7 @@ class Table(Generic[T]):
         return bool(self._by_id)
 
     def indexes_unlike(self, other: Table[T]) -> list[str]:
-        """Names of the indexes in which two tables of one kind differ."""
+        """Returns the names of the indexes in which two tables of one kind differ."""
         names = ["name"] if self._by_name != other._by_name else []
         return names + [name for name, ids in self._by_key.items() if ids != other._by_key[name]]
 
@@ -317,7 +317,7 @@ class Tables:
         return self._by_type[kind]
 
     def table_of_kind(self, kind: str) -> Table[Any]:
-        """By the kind's name. Raises KeyError."""
+        """Returns the table of the kind with this name. Raises KeyError."""
         return self._by_kind[kind]
 
     def table_for(self, value: StoredObject) -> Table[Any]:
@@ -353,7 +353,7 @@ class Tables:
         return next(iter(self.networks.find("ingress", True)), None)
 
     def hostname(self, node_id: str) -> str:
-        """The node's id if its hostname is not known here."""
+        """Returns the node's hostname, or its id if that is not known here."""
         node = self.nodes.get(node_id)
         return node.description.hostname or node_id if node is not None else node_id
 
@@ -363,7 +363,7 @@ REFERENCES = ("network", "secret", "config")
 
 
 def kind_of(value: StoredObject) -> str:
-    """ "service", "task", ...: the word used in watches and events."""
+    """Returns the object's kind as watches and events name it: "service", "task", and so on."""
     return KINDS[type(value)]
 
 
@@ -386,7 +386,7 @@ SlotKey = tuple[str, int, str]
 
 
 def slot_key(task: pb.Task) -> SlotKey:
-    """Shared by tasks that replace each other: the slot of a replicated service, the node of a global one."""
+    """Returns the key that tasks which replace each other share: their slot, or a global task's node."""
     if task.one_off:
         # The tasks of pre_start have one history.
         return (task.service_id, 0, task.id if task.one_off == pb.ONE_OFF_RUN else "pre_start")

@@ -47,7 +47,7 @@ class TimeSlicer:
         return await outcome
 
     def soon(self, compute: Callable[[], None]) -> None:
-        """Like `run`, but without waiting for the result; exceptions are logged."""
+        """Queues a computation as `run` does, without waiting for its result. Exceptions are logged."""
         if not self._pieces:
             loop = asyncio.get_running_loop()
             loop.call_soon(self._run_slice, loop)

@@ -20,7 +20,7 @@ _ADDRESS_INDEXES = {"task": "address", "service": "virtual_ip", "node": "address
 
 
 def violations(tables: Tables, last_index: int) -> Iterator[str]:
-    """Errors that only damage or a defect can cause, one line each.
+    """Yields the errors that only damage or a defect can cause, one line each.
 
     `last_index` is the raft index of the last entry that was applied to the tables.
     """
@@ -77,7 +77,10 @@ def _addresses(tables: Tables) -> Iterable[Any]:
 
 
 def addresses_given_twice(tables: Tables, addresses: Iterable[Any]) -> Iterator[str]:
-    """`addresses` are keys of the indexes: pairs of a network's id and an address on it."""
+    """Yields a line for each of the addresses that has several holders.
+
+    `addresses` are keys of the indexes: pairs of a network's id and an address on it.
+    """
     for network_id, address in addresses:
         holders = [
             f"{kind} {holder.id}"
@@ -102,7 +105,7 @@ def ports_given_twice(services: Iterable[pb.Service]) -> Iterator[str]:
 
 
 def overfull_slots(tables: Tables, slots: Iterable[SlotKey], desired_max: int) -> Iterator[str]:
-    """Slots in which more tasks are to run than `desired_max`."""
+    """Yields a line for each slot in which more than `desired_max` tasks are to run."""
     for slot in slots:
         desired = [task.id for task in tables.tasks.find("slot", slot) if taskstate.is_desired_up(task)]
         if len(desired) > desired_max:
@@ -112,7 +115,10 @@ def overfull_slots(tables: Tables, slots: Iterable[SlotKey], desired_max: int) -
 
 
 def dangling_references(tables: Tables) -> Iterator[str]:
-    """References to removed objects: normal for a moment, until the leader has cleaned up."""
+    """Yields a line for each reference to a removed object.
+
+    They are normal for a moment, until the leader has cleaned up.
+    """
     for task in tables.tasks:
         if taskstate.is_terminal(task.status.state):
             continue

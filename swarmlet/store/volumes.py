@@ -27,7 +27,10 @@ def is_pinned(view: Tables, placement: pb.Placement) -> bool:
 
 
 def ignores_claims(placement: pb.Placement) -> bool:
-    """All other services follow the claims that exist, even if they make none."""
+    """Whether the service has turned pinning off.
+
+    All others follow existing claims, even if they make none.
+    """
     return placement.HasField("pin_volumes") and not placement.pin_volumes
 
 

@@ -51,10 +51,10 @@ class Listener(Protocol):
     """Called at once, while the change is being applied: must not wait."""
 
     def offer(self, changes: Iterable[Change]) -> None:
-        """If this raises, `overflow` is called."""
+        """Receives the changes of one transaction. If this raises, `overflow` is called."""
 
     def overflow(self) -> None:
-        """Some changes were left out: read the view again."""
+        """Tells the listener that changes were left out, so that it must read the view again."""
 
 
 class WatchOverflow(Exception):

@@ -15,7 +15,7 @@ _AGREEING_LINES_MIN: Final = 8
 
 
 def difference(before: str, after: str) -> list[str]:
-    """Lines as in `diff -u`, without its header."""
+    """Returns the lines of `diff -u`, without its header."""
     old, new = before.splitlines(), after.splitlines()
     lines = []
     for group in _Matcher(old, new).get_grouped_opcodes(_CONTEXT_LINES):

@@ -9,7 +9,7 @@ LONG_SYNTAX = re.compile(r"\w+=\w+(,\w+=\w+)*")
 
 
 def parse_fields(text: str) -> list[str]:
-    """One line of comma-separated values, of which some may be in quotation marks."""
+    """Splits one line of comma-separated values, of which some may be in quotation marks."""
     import csv
 
     try:

@@ -73,12 +73,15 @@ def sync_directory(directory: Path) -> None:
 
 
 def yield_gil() -> None:
-    """For threads that compute, about every BREATH_BYTES: otherwise the others wait 5 ms each time."""
+    """Lets other threads run.
+
+    A thread that computes calls it about every BREATH_BYTES: otherwise the others wait 5 ms each time.
+    """
     time.sleep(BREATH_SECONDS)
 
 
 def pwrite_all(fd: int, data: bytes, position: int) -> None:
-    """Raises OSError."""
+    """Writes all of the data at `position`. Raises OSError."""
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, position)
@@ -109,7 +112,7 @@ class AtomicFile:
         os.fsync(self._fd)
 
     def descriptor(self) -> int:
-        """A new one of this file, for reading and writing. The caller has to close it."""
+        """Returns a new descriptor of this file, for reading and writing. The caller has to close it."""
         return os.dup(self._fd)
 
     def commit(self) -> None:
@@ -121,7 +124,7 @@ class AtomicFile:
             self.discard()
 
     def discard(self) -> None:
-        """Safe to call at any time, also again: what has taken its place stays."""
+        """Closes and removes the new file, unless it was committed. Safe to call again."""
         if self._is_open:
             self._is_open = False
             os.close(self._fd)

@@ -27,7 +27,7 @@ _SIZE_POWERS = "kmgtpe"
 
 
 def parse_duration(text: str) -> int:
-    """Nanoseconds of a Go duration: "1m30s", "250ms", "0"."""
+    """Returns the nanoseconds of a Go duration: "1m30s", "250ms", "0"."""
     # Here and below: what prints lists must not wait for these modules.
     from decimal import ROUND_DOWN, Decimal
 
@@ -97,7 +97,7 @@ def parse_moment(text: str, now: datetime) -> datetime:
 
 
 def parse_bytes(text: str) -> int:
-    """Bytes of a size with binary units: "512m", "1.5GiB", "100"."""
+    """Returns the bytes of a size with binary units: "512m", "1.5GiB", "100"."""
     from decimal import Decimal
 
     match = _SIZE.fullmatch(text)
@@ -111,7 +111,7 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_cpus(text: str) -> int:
-    """Billionths of a CPU of "0.5", "2" or "1/4"."""
+    """Parses "0.5", "2" or "1/4" into billionths of a CPU."""
     from fractions import Fraction
 
     try:

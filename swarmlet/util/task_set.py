@@ -32,7 +32,7 @@ async def first_of(*works: Coroutine[Any, Any, Any]) -> list[asyncio.Task[Any]]:
 
 
 async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
-    """The work's result. Returns only when it has ended, also when the caller is cancelled meanwhile.
+    """Runs the work and returns its result. If the caller is cancelled, it still waits for the end.
 
     For work that must be over before the next one begins, such as writing a file in a thread.
     """
@@ -60,7 +60,7 @@ class TaskSet:
         return task
 
     async def run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        """The work's result. The work goes on if the caller is cancelled."""
+        """Runs the work and returns its result. The work goes on if the caller is cancelled."""
         return await asyncio.shield(self.begin(work))
 
     async def cancel(self) -> None:

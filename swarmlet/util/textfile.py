@@ -32,7 +32,10 @@ def decode(data: bytes, name: str) -> str:
 
 
 def _unmarked(data: bytes) -> str:
-    """As YAML tells them apart: a file begins with an ASCII character."""
+    """Guesses the encoding of a file without a byte order mark.
+
+    As in YAML, it assumes that the file begins with an ASCII character.
+    """
     if len(data) >= 2 and not data[0] and data[1]:
         return "utf-16-be"
     return "utf-16-le" if len(data) >= 2 and data[0] and not data[1] else "utf-8"

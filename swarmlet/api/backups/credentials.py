@@ -47,7 +47,10 @@ class Credentials:
 
 
 def parse_credentials(data: bytes, repository: str) -> Credentials:
-    """Raises InvalidArgument unless the data has all that the repository needs; never with a value."""
+    """Parses the secret of a backup repository.
+
+    Raises InvalidArgument unless the data has all that the repository needs; never with a value.
+    """
     if len(data) > SIZE_BYTES_MAX:
         raise InvalidArgument(f"it is larger than {SIZE_BYTES_MAX >> 10} KiB")
     try:

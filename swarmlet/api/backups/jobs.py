@@ -33,7 +33,7 @@ class BackupJob(NamedTuple):
         return f"backup of {self.service}" if self.service else _TITLES[self.key]
 
     def state(self, now: datetime) -> str:
-        """One of "running", "failed", "overdue", "queued", "ok" and, before the first run, "scheduled"."""
+        """Returns "running", "failed", "overdue", "queued", "ok" and, before the first run, "scheduled"."""
         status = self.status
         if status.HasField("started_at"):
             return "running"
@@ -72,7 +72,7 @@ def schedule_of(policy: pb.BackupPolicy) -> pb.Schedule:
 
 
 def stopped_until(service: pb.Service, now: datetime) -> datetime | None:
-    """Until when, at the latest, a backup keeps the service's tasks from starting; None if it does not."""
+    """Returns the latest time until which a backup holds the service's tasks back; None if it does not."""
     if not service.backup_status.HasField("stopped_until"):
         return None
     until = service.backup_status.stopped_until.ToDatetime(UTC)

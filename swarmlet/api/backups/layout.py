@@ -28,7 +28,7 @@ def tags(kind: str, **values: object) -> str:
 
 
 def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
-    """An entry of `restic snapshots --json`; None if no swarm has made it."""
+    """Parses an entry of `restic snapshots --json`; None if no swarm has made it."""
     values = {name: value for name, _, value in (tag.partition("=") for tag in listed.get("tags") or ())}
     kind = next((kind for kind in KINDS if kind in values), None)
     if kind is None:

@@ -6,7 +6,7 @@ from swarmlet.api import pb
 
 
 def describe_closed(closed: pb.ClosedPorts) -> str:
-    """Such as "nothing accepts connections on port 8080 (the task listens on 80)"."""
+    """Returns a text like "nothing accepts connections on port 8080 (the task listens on 80)"."""
     ports = f"port{'s' * (len(closed.ports) > 1)} {', '.join(map(str, closed.ports))}"
     suffixes = tuple(f":{port}" for port in closed.ports)
     # "[::]" matters only at a closed port, where it means IPv6 alone.

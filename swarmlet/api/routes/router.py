@@ -28,7 +28,10 @@ def is_router(task: pb.Task) -> bool:
 
 
 def availability_for(node: pb.Node, endpoint: pb.EndpointSpec) -> pb.NodeAvailability.ValueType:
-    """For a service with this endpoint. Like the routing mesh, the router stays on drained nodes."""
+    """Returns the node's availability for a service with this endpoint.
+
+    Like the routing mesh, the router stays on drained nodes.
+    """
     return pb.NODE_AVAILABILITY_ACTIVE if endpoint.is_router else node.spec.availability
 
 

@@ -43,7 +43,10 @@ def canonical_route(route: pb.Route) -> pb.Route:
 
 
 def canonical_host(text: str) -> str:
-    """In lower case and ASCII, as clients send it; or a wildcard for such names. Raises InvalidArgument."""
+    """Returns the host name or wildcard in lower case and ASCII, as clients send it.
+
+    Raises InvalidArgument.
+    """
     if "*" in text:
         domain = text.removeprefix("*.")
         domain = "" if "*" in domain else canonical_host(domain)
@@ -71,12 +74,12 @@ def wildcard_of(host: str) -> str:
 
 
 def route_name(route: pb.Route) -> str:
-    """HOST[/PATH]: what belongs to one service."""
+    """Returns HOST[/PATH], the part of a route that only one service may have."""
     return route.host + route.path
 
 
 def route_text(route: pb.Route) -> str:
-    """As `parse_route` reads it: without the options."""
+    """Returns the route as `parse_route` reads it, without the options."""
     return route_name(route) if route.options.redirect_to else f"{route_name(route)}:{route.target_port}"
 
 
@@ -86,7 +89,7 @@ def password_secrets(spec: pb.ServiceSpec) -> list[str]:
 
 
 def in_order(routes: Iterable[pb.Route]) -> list[pb.Route]:
-    """As they are stored, so that their order makes no difference between specs."""
+    """Sorts routes as they are stored, so that their order makes no difference between specs."""
     return sorted(routes, key=lambda route: (route.host, route.path))
 
 
@@ -107,7 +110,7 @@ def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
 
 
 def target_in_endpoint(route: pb.Route, endpoint: pb.TaskEndpoint) -> int | None:
-    """The same for a task in the endpoint table."""
+    """Returns the port at which a task of the endpoint table serves the route, as `target_in_task` does."""
     if not endpoint.HasField("own_routes"):
         return route.target_port
     return target_in_task(route, endpoint.own_routes.routes)

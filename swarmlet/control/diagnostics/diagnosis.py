@@ -39,7 +39,7 @@ class ReportSource(Protocol):
     def network_reports(
         self, network_ids: tuple[str, ...], service_id: str
     ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
-        """One report for every node, as they arrive; a node that does not report has the reason instead."""
+        """Yields one report for every node as they arrive, or the reason why the node does not report."""
 
 
 async def diagnose(

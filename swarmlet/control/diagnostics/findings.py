@@ -33,7 +33,7 @@ def find_faults(
     network_ids: Iterable[str],
     reports: Sequence[pb.NodeNetworkReport],
 ) -> list[pb.NetworkFinding]:
-    """Problems first, then by node and network; as much as people can read, whatever nodes report.
+    """Returns the findings: problems first, then by node and network, limited in number and length.
 
     Leaves out nodes that were removed meanwhile.
     """
@@ -106,7 +106,7 @@ def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
 
 
 def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
-    """Nodes to which this one's route does not leave by the interface of its data path."""
+    """Reports nodes to which this one's route does not leave by the interface of its data path."""
     interface = of.report.underlay_interface
     if not interface or not facts.nodes[of.node_id].description.HasField("data_path"):
         return
@@ -198,7 +198,7 @@ def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.Networ
 def _unattached(
     before: NetworkState, after: NetworkState, network_ids: frozenset[str], of: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
-    """Running tasks whose address on a network is not known to the node."""
+    """Reports running tasks whose address on a network is not known to the node."""
     known = {NetworkIP(each.network_id, address) for each in of.report.networks for address in each.addresses}
     lost = {(f.network_id, f.address) for f in of.report.faults if f.kind == LOST_INTERFACE}
     missing: dict[str, list[NetworkIP]] = defaultdict(list)

@@ -71,7 +71,7 @@ def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[p
 def _node_port_findings(
     node_id: str, published: Published, probe: pb.PortProbe
 ) -> Iterator[pb.NetworkFinding]:
-    """Ports in host mode, which only the node knows, and ports that the service no longer publishes."""
+    """Reports ports in host mode, which only the node knows, and ports that are no longer published."""
     if probe.port.publish_mode == pb.PUBLISH_MODE_HOST:
         if probe.refused_by_tasks:
             yield _unserved(published, probe.port, node_id=node_id)

@@ -170,7 +170,7 @@ def _unreachable(facts: NetworkState, pairs: Iterable[_Pair]) -> Iterator[pb.Net
 
 
 def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
-    """Containers that do not answer while others of their nodes do."""
+    """Reports containers that do not answer while others of their nodes do."""
     requested: dict[NetworkIP, list[tuple[str, pb.NetworkProbe]]] = defaultdict(list)
     for path in paths.values():
         for node_id, probe in path.probes:
@@ -215,7 +215,7 @@ def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.Netwo
 def _without_tcp(
     facts: NetworkState, reported: dict[str, pb.NetworkReport], paths: dict[_Pair, _Path]
 ) -> Iterator[pb.NetworkFinding]:
-    """Paths between nodes that carry echo requests, but no TCP at all."""
+    """Reports paths between nodes that carry echo requests, but no TCP at all."""
     tried = {
         pair: [probe for _, probe in path.probes if probe.HasField("tcp_answered")]
         for pair, path in paths.items()

@@ -25,7 +25,7 @@ _NAME = re.compile(r"[\w.@+-]{1,64}")
 
 class AccessTokens(ControlBase):
     async def create_access_token(self, request: pb.CreateAccessTokenRequest) -> pb.CreateAccessTokenResponse:
-        """Raises InvalidArgument, or AlreadyExists when the name is taken."""
+        """Stores an access token. Raises InvalidArgument, or AlreadyExists when the name is taken."""
         token = pb.AccessToken()
         token.CopyFrom(request.token)
         token.created_at.FromDatetime(self.now())
@@ -58,7 +58,7 @@ class AccessTokens(ControlBase):
         return response
 
     async def get_access_token(self, request: pb.GetAccessTokenRequest) -> pb.GetAccessTokenResponse:
-        """Raises NotFound, also for a token that has expired."""
+        """Returns the token with this digest. Raises NotFound, also for a token that has expired."""
         for token in require_cluster(self.store.view).access_tokens:
             if token.digest == request.digest and not self._has_expired(token):
                 response = pb.GetAccessTokenResponse(token=token)
@@ -118,12 +118,18 @@ class PermittedControl(ControlInterface):
 
 
 def author_of(access: pb.AccessToken) -> pb.Author:
-    """Only tokens are stored, and have a time of creation; a link has the name of the user who made it."""
+    """Returns the author for changes made with this access.
+
+    Only tokens are stored, and have a time of creation; a link has the name of the user who made it.
+    """
     return pb.Author(kind=TOKEN if access.HasField("created_at") else LINK, name=access.name)
 
 
 def require_operator(access: pb.AccessToken) -> None:
-    """For changes whose first step is not a call of control. Raises PermissionDenied."""
+    """Raises PermissionDenied unless the role is operator.
+
+    For changes that do not begin with a call of control.
+    """
     if access.role != pb.ACCESS_ROLE_OPERATOR:
         raise _refusal(access, "an operator")
 

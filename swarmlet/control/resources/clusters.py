@@ -36,7 +36,10 @@ class Clusters(ControlBase):
         return pb.GetClusterResponse(cluster=self._shown(require_cluster(self.store.view)))
 
     async def update_cluster(self, request: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
-        """Without a spec in the request the present one stays: rotating a token needs only the version."""
+        """Changes the cluster's settings.
+
+        Without a spec in the request the present one stays: rotating a token needs only the version.
+        """
         if request.HasField("spec"):
             validate_cluster_spec(request.spec, cert_expiry_min=self.cert_expiry_min)
 
@@ -117,7 +120,10 @@ def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster
 
 
 def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
-    """Another URL is told of all present problems. Raises SwarmletError, never with the URL."""
+    """Sets the URL for notifications.
+
+    Another URL is told of all present problems. Raises SwarmletError, never with the URL.
+    """
     if url == cluster.notifications.url:
         return
     cluster.ClearField("notifications")
@@ -138,7 +144,10 @@ def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
 
 
 def require_cluster(view: Tables) -> pb.Cluster:
-    """Raises Unavailable while a new manager has not yet been told about the cluster."""
+    """Returns the cluster object.
+
+    Raises Unavailable while a new manager has not yet been told about the cluster.
+    """
     cluster = view.cluster()
     if cluster is None:
         raise Unavailable("this manager does not know the cluster yet: try again in a moment")
@@ -146,7 +155,7 @@ def require_cluster(view: Tables) -> pb.Cluster:
 
 
 def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN) -> None:
-    """Raises InvalidArgument, in Docker's words."""
+    """Raises InvalidArgument, in Docker's words, for an invalid setting of the cluster."""
     expiry = spec.ca_config.node_cert_expiry_ns
     # 0 stands for the default.
     if expiry and expiry < cert_expiry_min / timedelta(microseconds=1) * 1000:
@@ -167,7 +176,10 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
 
 
 def validate_cluster_changes(spec: pb.ClusterSpec, before: pb.ClusterSpec) -> None:
-    """Raises InvalidArgument. What earlier versions have stored may stay, so that other updates work."""
+    """Raises InvalidArgument for an invalid setting that `before` does not have.
+
+    What earlier versions have stored may stay, so that other updates work.
+    """
     if spec.ca_config.external_cas and spec.ca_config.external_cas != before.ca_config.external_cas:
         raise InvalidArgument(
             "external CAs are not implemented by swarmlet: the managers sign all certificates; to use your "

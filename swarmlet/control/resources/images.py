@@ -34,7 +34,7 @@ class Images(ControlBase):
         )
 
     def _login_for(self, service_id: str, image: str) -> bytes:
-        """Empty for an image of another registry, which must not get the login."""
+        """Returns the service's login; empty for an image of another registry, which must not get it."""
         if (service := self.store.view.services.get(service_id)) is None:
             return b""
         container = service.spec.task_template.container_spec

@@ -18,7 +18,7 @@ _FILTERS = frozenset({"id", "name", "label", "node.label", "role", "membership"}
 
 class Nodes(ControlBase):
     def _find_node(self, view: Tables, reference: str) -> pb.Node:
-        """Raises NotFound or InvalidArgument."""
+        """Finds a node, where "self" is this one. Raises NotFound or InvalidArgument."""
         return find_node(view, reference, own_id=self.consensus.node_id)
 
     async def list_nodes(self, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
@@ -96,7 +96,10 @@ class Nodes(ControlBase):
         return pb.RemoveNodeResponse(index=index, warnings=warnings)
 
     def _check_demotion(self, view: Tables, node: pb.Node, *, is_forced: bool) -> str:
-        """The warning, if any. Raises FailedPrecondition if the managers would lose their majority."""
+        """Checks a demotion, and returns its warning, if any.
+
+        Raises FailedPrecondition if the managers would lose their majority.
+        """
         managers = {n.id for n in view.nodes if n.spec.role == pb.NODE_ROLE_MANAGER}
         members = {member.node_id for member in self.consensus.members}
         # Without members that are demoted already, since they lose their votes, and promoted nodes that have

@@ -25,7 +25,10 @@ class Previews(Services):
     try_placement: PlacementTrial
 
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
-        """Raises InvalidArgument, and FailedPrecondition while a volume of a service is being moved."""
+        """Returns what deploying the specs would change, and changes nothing.
+
+        Raises InvalidArgument, and FailedPrecondition while a volume of a service is being moved.
+        """
         response = pb.PreviewServicesResponse()
         earlier: list[pb.ServiceSpec] = []
         for spec in request.specs:

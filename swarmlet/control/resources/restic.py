@@ -63,7 +63,7 @@ class Restic:
         mounts: Sequence[pb.Mount] = (),
         inputs: AsyncIterator[pb.ExecInput] | None = None,
     ) -> bytes:
-        """Like `stream`, but returns the whole output."""
+        """Runs restic as `stream` does, and returns its whole output."""
         output = bytearray()
         try:
             async with aclosing(self.stream(args, node_id=node_id, mounts=mounts, inputs=inputs)) as chunks:
@@ -124,7 +124,7 @@ class _ErrorOutput:
         self._retrying_since: float | None = None
 
     def add(self, data: bytes) -> None:
-        """Raises ResticError once the repository has failed for too long."""
+        """Collects restic's error lines. Raises ResticError once the repository has failed for too long."""
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[: 16 * _LINE_LENGTH_MAX]
         now = asyncio.get_running_loop().time()

@@ -37,7 +37,10 @@ class Revisions(ControlBase):
 
 
 def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
-    """Oldest first. A service from before the history began has its previous and its present spec."""
+    """Returns the service's revisions, oldest first.
+
+    A service from before the history began has its previous and its present spec.
+    """
     return view.history.revisions_of(service.id) or _initial_revisions(view, service)
 
 
@@ -96,7 +99,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
 
 
 def network_names(revisions: Iterable[pb.ServiceRevision]) -> dict[str, str]:
-    """By id, also of networks that were removed since."""
+    """Returns the names of the revisions' networks by id, also of those that were removed since."""
     return {key: name for revision in revisions for key, name in revision.network_names.items()}
 
 

@@ -27,7 +27,10 @@ class RouteCertificates(ControlBase):
         return response
 
     async def add_certificate(self, request: pb.AddCertificateRequest) -> pb.AddCertificateResponse:
-        """Raises InvalidArgument, or FailedPrecondition."""
+        """Stores a user's certificate, or one that the swarm's root signs.
+
+        Raises InvalidArgument, or FailedPrecondition.
+        """
         require_feature("a certificate for routes", ROUTES_LEVEL, self.store.view.feature_level)
         issued, warnings = None, list[str]()
         if request.sign_name:
@@ -114,7 +117,7 @@ def _served_by(view: Tables, certificate: pb.Certificate) -> list[str]:
 
 
 def _check_covers_routes(view: Tables, current: pb.Certificate, names: list[str]) -> None:
-    """A replacement must not take the certificate from a route by mistake."""
+    """Raises FailedPrecondition if the new names do not cover every route that the certificate serves."""
     for host in _served_by(view, current):
         if host not in names and wildcard_of(host) not in names:
             raise FailedPrecondition(

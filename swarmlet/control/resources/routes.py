@@ -157,7 +157,7 @@ def _paused_router(view: Tables, router: pb.Service) -> str:
 
 
 def _router_status(view: Tables) -> pb.ListRoutesResponse:
-    """Without routes."""
+    """Returns a response with the state of the routers, but without routes."""
     status = pb.ListRoutesResponse()
     if not view.services.count("routed", True):
         return status

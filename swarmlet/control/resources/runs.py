@@ -217,7 +217,7 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
 
 
 def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:
-    """Empty unless the task repeats the service's own command beside one of its other tasks."""
+    """Returns a warning if the task repeats the service's command beside one of its other tasks."""
     service = view.services.get(task.service_id)
     if service is None or request.spec.command or request.entrypoint or request.accepts_second_writer:
         return ""
@@ -228,12 +228,15 @@ def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Ta
 
 
 def _exit_code_of(error: str) -> int | None:
-    """None unless the command itself cannot be run."""
+    """Returns the exit code for an error that means that the command cannot be run; else None."""
     return next((code for words, code in _EXIT_CODES.items() if re.search(words, error)), None)
 
 
 def _is_new_run(change: Change) -> bool:
-    """Its client may have gone while it was being stored."""
+    """Whether the change creates a task of `service run`.
+
+    Its client may have gone while it was being stored.
+    """
     return change.old is None and isinstance(change.new, pb.Task) and change.new.one_off == pb.ONE_OFF_RUN
 
 

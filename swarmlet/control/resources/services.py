@@ -181,7 +181,7 @@ class Services(ControlBase):
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
     def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
-        """Warnings about settings that are accepted, but will not do what the user expects."""
+        """Returns warnings about settings that are accepted, but will not do what the user expects."""
         template = spec.task_template
         return [
             *data_warnings(self.store.view, spec, before),
@@ -223,7 +223,7 @@ class Services(ControlBase):
     def _rolled_back(
         self, view: Tables, current: pb.Service, spec: pb.ServiceSpec | None = None
     ) -> pb.Service:
-        """Back to `spec`, or else to the previous one."""
+        """Returns the service rolled back to `spec`, or else to its previous spec."""
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
         previous = spec or deepcopy(current.previous_spec)
@@ -280,7 +280,10 @@ def _check_autoscaled(name: str, old: pb.ReplicatedMode, new: pb.ReplicatedMode)
 
 
 def store_changed(transaction: Transaction, changed: pb.Service) -> None:
-    """Every change of a service by a user ends here. Raises FailedPrecondition for forbidden privileges."""
+    """Writes a service that a user has changed; all such changes end here.
+
+    Raises FailedPrecondition for forbidden privileges.
+    """
     check_allowed(transaction.view, changed.spec)
     # Only the new spec counts as the request's size: a service that was accepted can always be changed.
     beside_spec = changed.ByteSize() - changed.spec.ByteSize()
@@ -369,7 +372,7 @@ def _note_new_data(gate: pb.RolloutGate, current: pb.Service, spec: pb.ServiceSp
 
 
 def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:
-    """A job runs at once, unless it has a schedule."""
+    """Returns a new job's status. It runs at once, unless it has a schedule."""
     status = pb.JobStatus()
     status.job_iteration.SetInParent()
     if schedule_of(spec.mode) is None:

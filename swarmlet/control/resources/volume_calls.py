@@ -25,7 +25,7 @@ async def call_node(
     call: pb.VolumeCall,
     inputs: AsyncIterator[pb.ExecInput] | None = None,
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """Raises FailedPrecondition, which names the node."""
+    """Yields a node's responses to a volume call. Raises FailedPrecondition, which names the node."""
     try:
         responses = agents.call(node_id, pb.AgentCall(volume=call), inputs, seconds=RESPONSE_TIMEOUT_SECONDS)
         async with aclosing(responses):
@@ -71,7 +71,10 @@ async def export_volume(
 async def import_volume(
     view: Tables, agents: AgentCaller, requests: AsyncIterator[pb.ImportVolumeRequest], *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """The first answer says that the node is ready for the data of the other requests."""
+    """Fills a volume on a node with the data of the requests.
+
+    The first answer says that the node is ready for the data of the other requests.
+    """
     first = await anext(requests, pb.ImportVolumeRequest())
     key = key_of(first.name)
     check_not_moving(view, key.name)

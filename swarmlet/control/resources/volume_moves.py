@@ -146,7 +146,7 @@ def _cancel(transaction: Transaction, key: VolumeKey) -> None:
 
 
 def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
-    """What the swarm's state says against the move; returns the source."""
+    """Checks the move against the swarm's state, and returns the source node."""
     check_not_moving(view, key.name)
     source, hostname = _source(view, key), view.hostname(target.id)
     if source.id == target.id:
@@ -226,7 +226,7 @@ def _source(view: Tables, key: VolumeKey) -> pb.Node:
 async def _survey(
     view: Tables, agents: AgentCaller, key: VolumeKey, source: pb.Node, target: pb.Node
 ) -> pb.VolumeMove:
-    """What the two nodes say against the move."""
+    """Checks the move against what the two nodes report, and returns its record."""
     call = pb.VolumeCall(name=key.name, inspect=True)
     (old,), (new,) = [
         [a.facts async for a in call_node(view, agents, node.id, call)] for node in (source, target)

@@ -13,7 +13,10 @@ from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
 
 
 def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
-    """Only about what is new in the spec; `before` is None for a new service."""
+    """Returns warnings about volumes, only for what is new in the spec.
+
+    `before` is None for a new service.
+    """
     unpinned = _unpinned_warning(view, spec, before)
     warnings = [
         unpinned,
@@ -29,7 +32,7 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
 def sharing_warnings(
     view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None, others: Iterable[pb.ServiceSpec]
 ) -> Iterator[str]:
-    """About each of the others with which the service begins to share a volume."""
+    """Yields a warning for each of the others with which the service begins to share a volume."""
     names = {name for name in _mounted(spec) - _mounted(before) if ".Service" not in name}
     written = {name for name in _written(spec) - _written(before) if ".Service" not in name}
     for other in others if names or written else ():
@@ -50,7 +53,7 @@ def sharing_warnings(
 
 
 def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
-    """Empty unless the service begins to write to local volumes that its tasks may leave behind."""
+    """Returns a warning if the service begins to write to local volumes that its tasks may leave behind."""
     placement, known = spec.task_template.placement, _mounted(before)
     names = [
         name
@@ -121,7 +124,7 @@ def _binds_all(view: Tables, name: str, placements: list[pb.Placement]) -> bool:
 
 
 def _may_use_different_nodes(view: Tables, placements: list[pb.Placement]) -> bool:
-    """False if the constraints of all these placements allow the same single node, or none."""
+    """Whether the constraints of these placements together allow more than one node."""
     if not all(placement.constraints for placement in placements):
         return True
     return sum(any(node_matches(p.constraints, node) for p in placements) for node in view.nodes) > 1

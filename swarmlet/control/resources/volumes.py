@@ -153,13 +153,13 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
 
 
 def find_host(view: Tables, reference: str, *, own_id: str) -> pb.Node:
-    """Like `find_node`, but the hostname of a host that has joined again means its present node."""
+    """Finds a node as `find_node` does; the hostname of a host that has joined again means its new node."""
     namesakes = without_former(view.nodes.find("hostname", reference))
     return namesakes[0] if len(namesakes) == 1 else find_node(view, reference, own_id=own_id)
 
 
 def check_not_moving(view: Tables, name: str) -> None:
-    """Raises FailedPrecondition."""
+    """Raises FailedPrecondition while a volume of this name is being moved."""
     if any(map(is_moving, view.volume_claims.find("name", name))):
         raise FailedPrecondition(
             f'volume {name} is being moved: wait for that, or "swarmlet volume move --cancel {name}"'

@@ -32,7 +32,7 @@ _ID_LENGTH: Final = 12
 
 class Webhooks(ControlBase):
     async def create_webhook(self, request: pb.CreateWebhookRequest) -> pb.CreateWebhookResponse:
-        """Raises FailedPrecondition for a service that follows no image."""
+        """Adds a webhook to a service. Raises FailedPrecondition for a service that follows no image."""
         if len(request.digest) != DIGEST_BYTES:
             raise InvalidArgument("the digest of a webhook must be a SHA-256")
         operation_id = self._operation_id(request.operation_id)
@@ -76,7 +76,10 @@ class Webhooks(ControlBase):
         return pb.RemoveWebhookResponse(index=await self._commit(request.operation_id, remove))
 
     async def call_webhook(self, request: pb.CallWebhookRequest) -> pb.CallWebhookResponse:
-        """Raises NotFound, and ResourceExhausted above CALLS_PER_MINUTE_MAX for a service."""
+        """Requests a check of the tag that the webhook's service follows.
+
+        Raises NotFound, and ResourceExhausted above CALLS_PER_MINUTE_MAX for a service.
+        """
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
         for service in self.store.view.services.find("webhook", request.digest):

@@ -25,7 +25,7 @@ _NOT_PROVIDERS = {"__init__", "auto", "localzone"}
 
 
 def validate_acme(settings: pb.ACMEConfig) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument for an invalid ACME setting."""
     if settings.email and not _EMAIL.fullmatch(settings.email):
         raise InvalidArgument(f"invalid ACME e-mail address {settings.email[:80]!r}: want one NAME@DOMAIN")
     if settings.directory_url and not _is_directory(settings.directory_url):

@@ -49,7 +49,7 @@ def check_config(view: Tables, config: pb.BackupConfig) -> None:
 
 
 def validate_repository(url: str, flag: str) -> None:
-    """Raises InvalidArgument, never with the URL."""
+    """Raises InvalidArgument for a URL that names no supported repository. The error never quotes it."""
     if len(url) > URL_LENGTH_MAX or not url.isprintable() or not _REPOSITORY.fullmatch(url):
         raise InvalidArgument(
             f"invalid URL for {flag}: expected s3:https://HOST/BUCKET[/PATH], sftp:USER@HOST:PATH or "
@@ -78,7 +78,7 @@ def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def validate_policy(spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument for invalid backup settings of a service."""
     if not spec.HasField("backup"):
         return
     policy = spec.backup

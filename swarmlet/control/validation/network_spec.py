@@ -73,7 +73,7 @@ def differences(requested: pb.NetworkSpec, current: pb.NetworkSpec) -> list[str]
 
 
 def validate_network_spec(spec: pb.NetworkSpec) -> None:
-    """Raises InvalidArgument or PermissionDenied for a spec with its defaults filled in."""
+    """Validates a spec that has its defaults filled in. Raises InvalidArgument or PermissionDenied."""
     if spec.ByteSize() > SPEC_BYTES_MAX:
         raise InvalidArgument(f"the network's spec is larger than {SPEC_BYTES_MAX} bytes: use shorter labels")
     driver = networks.driver_of(spec)

@@ -45,7 +45,7 @@ def _accepted_earlier(service: pb.Service | None) -> set[_Port]:
 
 
 def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
-    """Ports that the cluster chose, without those that an update has given up: they will be free soon."""
+    """Returns the ports that the cluster chose, without those that an update is about to free."""
     left_open = {
         (p.protocol, p.target_port) for p in service.spec.endpoint_spec.ports if not p.published_port
     }

@@ -19,7 +19,7 @@ def check_allowed(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def check_privileges(view: Tables, requested: list[str]) -> None:
-    """Takes names from PRIVILEGES. Raises FailedPrecondition unless the cluster allows all of them."""
+    """Raises FailedPrecondition unless the cluster allows all of these names from PRIVILEGES."""
     if reason := refusal(view.cluster(), requested):
         raise FailedPrecondition(reason)
 

@@ -32,7 +32,10 @@ _TRAEFIK_LABELS = {
 
 
 def check_options(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument or FailedPrecondition. Secrets are left to `check_passwords`."""
+    """Validates the options of the spec's routes.
+
+    Raises InvalidArgument or FailedPrecondition. Secrets are left to `check_passwords`.
+    """
     routes = spec.endpoint_spec.routes
     if any(route.HasField("options") for route in routes):
         require_feature("a route with options", ROUTE_OPTIONS_LEVEL, view.feature_level)
@@ -61,7 +64,7 @@ def check_passwords(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def check_proxies(view: Tables, config: pb.RouterConfig) -> None:
-    """Raises InvalidArgument or FailedPrecondition."""
+    """Validates the router's trusted proxies. Raises InvalidArgument or FailedPrecondition."""
     if config.proxy_protocol and not config.trusted_proxies:
         raise InvalidArgument("--router-proxy-protocol needs a trusted proxy: add one, or turn it off")
     if config.trusted_proxies:

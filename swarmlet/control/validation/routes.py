@@ -130,7 +130,7 @@ def check_removable(view: Tables, service: pb.Service) -> None:
 
 
 def validate_router_config(config: pb.RouterConfig) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument for an invalid image or constraint of the router."""
     if config.image and not is_image_reference(config.image):
         raise InvalidArgument(f"invalid router image {config.image!r}: not a valid repository/tag")
     parse_constraints(list(config.constraints))

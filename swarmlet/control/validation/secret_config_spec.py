@@ -21,7 +21,7 @@ _NAME = re.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9-_.]*[a-zA-Z0-9])?")
 
 
 def validate_payload_spec(spec: pb.ConfigSpec | pb.SecretSpec) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument for an invalid name, driver or content of a secret or config."""
     if not spec.name:
         raise InvalidArgument("name must be provided")
     if len(spec.name) > NAME_LENGTH_MAX or not _NAME.fullmatch(spec.name):
@@ -38,7 +38,7 @@ def validate_payload_spec(spec: pb.ConfigSpec | pb.SecretSpec) -> None:
 
 
 def validate_templating(driver: pb.Driver) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the template driver has options."""
     if driver.options:
         raise InvalidArgument(
             f"the template driver has no options: remove {', '.join(sorted(driver.options))}"

@@ -24,7 +24,7 @@ _ID = "x" * 25
 
 
 def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) -> None:
-    """Raises InvalidArgument for the first such setting that the `current` spec does not have."""
+    """Raises InvalidArgument for the first refused setting that the `current` spec does not have."""
     known = set() if current is None else set(_refusals(current))
     for reason in _refusals(spec):
         if reason not in known:
@@ -62,7 +62,10 @@ def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
 
 
 def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
-    """A template is expanded with the shortest values that a task can have."""
+    """Yields why the hostname is invalid, if it is.
+
+    A template is expanded with the shortest values that a task can have.
+    """
     hostname = spec.task_template.container_spec.hostname
     if "{{" in hostname:
         if len(hostname) > TEMPLATES_CHECKED_MAX:

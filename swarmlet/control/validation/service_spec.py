@@ -72,7 +72,7 @@ def fill_defaults(spec: pb.ServiceSpec) -> None:
 
 
 def validate_service_spec(spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument. Brings routes into their stored form."""
+    """Validates the spec, and brings its routes into their stored form. Raises InvalidArgument."""
     validate_name(spec.name)
     canonicalize_routes(spec)
     _validate_task(spec.task_template)
@@ -88,7 +88,7 @@ def validate_service_spec(spec: pb.ServiceSpec) -> None:
 
 
 def validate_name(name: str) -> None:
-    """For names of services and networks. Raises InvalidArgument."""
+    """Raises InvalidArgument for an invalid name of a service or network."""
     if not name:
         raise InvalidArgument("meta: name must be provided")
     if not _NAME.fullmatch(name):
@@ -256,7 +256,7 @@ def _validate_health(health: pb.HealthConfig) -> None:
 
 
 def _validate_files(word: str, references: Sequence[tuple[str, str, pb.FileTarget]]) -> None:
-    """Secrets and configs: whole references, and no two in the same file."""
+    """Raises InvalidArgument for an incomplete reference to a secret or config, or two to the same file."""
     taken: dict[tuple[str, int], str] = {}
     for object_id, name, file in references:
         if not object_id or not name:

@@ -74,7 +74,7 @@ def release_block(tx: Transaction, node_id: str, network_id: str) -> None:
 
 
 def _pool(network: pb.Network) -> Pool:
-    """Of the first IPv4 subnet: standalone containers have an IPv4 address."""
+    """Returns the pool of the first IPv4 subnet: standalone containers have an IPv4 address."""
     pools = (pool_of(config) for config in network.ipam_options.configs)
     return next(pool for pool in pools if pool.subnet.version == 4)
 

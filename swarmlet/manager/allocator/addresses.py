@@ -46,7 +46,7 @@ def families_of(network: pb.Network) -> list[int]:
 
 
 def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> list[str]:
-    """One address of each of the families that the network has, with prefix length; IPv4 first.
+    """Allocates one address of each of the families that the network has, with prefix length; IPv4 first.
 
     Writes where the next search begins. Raises AllocationError, with nothing written.
     """

@@ -193,7 +193,10 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
 
 
 def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list[Edit]:
-    """For tasks of one service. Those of the same revision need the same networks."""
+    """Returns the edits that allocate the waiting tasks of one service.
+
+    Tasks of the same revision need the same networks.
+    """
     by_revision: dict[int, list[pb.Task]] = {}
     for task in waiting:
         by_revision.setdefault(task.spec_version.index, []).append(task)
@@ -239,7 +242,10 @@ def _users(view: Tables, network_id: str) -> Iterator[Key]:
 
 
 def _waiting_for(view: Tables, network_id: str) -> Iterator[Key]:
-    """What waits for an address. A service without tasks gets its virtual IP once it has tasks."""
+    """Yields the keys that wait for an address on the network.
+
+    A service without tasks gets its virtual IP once it has tasks.
+    """
     for task in view.tasks.find("state", pb.TASK_STATE_NEW):
         is_user = any(attachment.target == network_id for attachment in task.spec.networks)
         if is_user or networks.needs_ingress(task.endpoint.spec):
@@ -290,7 +296,7 @@ def _plan_predefined(view: Tables) -> list[Edit]:
 
 
 def _new_tasks(view: Tables, service_id: str) -> list[pb.Task]:
-    """Tasks that wait for their service; found by the smaller of two indexes."""
+    """Returns the service's NEW tasks, found by the smaller of two indexes."""
     of_service = view.tasks.count("service", service_id)
     if of_service <= view.tasks.count("state", pb.TASK_STATE_NEW):
         return [t for t in view.tasks_of(service_id) if t.status.state == pb.TASK_STATE_NEW]

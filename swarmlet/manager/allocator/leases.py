@@ -111,7 +111,7 @@ def _answer(tx: Transaction, node_id: str, request_id: str) -> None:
 
 
 def _grant(tx: Transaction, request: pb.AddressLease, answer: pb.AddressLease) -> None:
-    """Raises AllocationError."""
+    """Puts the requested address, or a free one, into the answer. Raises AllocationError."""
     if not request.address:
         (answer.address,) = _take_one(tx, request)
         return
@@ -166,7 +166,7 @@ def _obstacle(view: Tables, request: pb.AddressLease) -> _Obstacle | None:
 
 
 def _obstacles(view: Tables, network: pb.Network, address: str) -> Iterator[_Obstacle]:
-    """With the ends of sentences."""
+    """Yields the reasons why the address cannot be leased, each as the end of a sentence."""
     if reason := _why_not_assignable(network, address):
         yield _Obstacle(reason)
     place = network.id, address

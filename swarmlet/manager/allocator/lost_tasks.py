@@ -19,7 +19,7 @@ RECLAIMED_MESSAGE = "its node is down, and its address was needed"
 
 
 def reclaim(view: Tables, failure: AllocationError, count: int, now: datetime) -> list[Edit]:
-    """Edits that free up to `count` addresses on the network that has caused the failure, if any can be."""
+    """Returns edits that free up to `count` addresses of lost tasks on the exhausted network."""
     if not isinstance(failure, AddressesExhausted):
         return []
     holders = view.tasks.find("network", failure.network_id)

@@ -37,7 +37,7 @@ class Pool:
         return self.last - self.first + 1 - len(self.reserved)
 
     def address(self, place: int) -> str:
-        """With prefix length."""
+        """Returns the address at this position of the pool, with its prefix length."""
         return f"{self.subnet.network_address + self.first + place}/{self.subnet.prefixlen}"
 
     def has(self, address: IPAddress) -> bool:

@@ -51,7 +51,7 @@ def take_virtual_ips(tx: Transaction, service: pb.Service) -> list[pb.VirtualIP]
 
 
 def _virtual_ips(service: pb.Service) -> dict[tuple[str, int], pb.VirtualIP]:
-    """By network and family."""
+    """Returns the service's virtual IPs by network id and IP version."""
     return {(vip.network_id, 6 if ":" in vip.addr else 4): vip for vip in service.endpoint.virtual_ips}
 
 
@@ -128,7 +128,7 @@ def _will_have_ingress(view: Tables) -> bool:
 
 
 def _why_not_allocated(view: Tables, network: pb.Network) -> str:
-    """Empty if the network can be allocated, and merely has not been yet."""
+    """Returns why the network cannot be allocated; empty if it merely has not been yet."""
     try:
         allocated_network(network, [n for n in view.networks if n.id != network.id], view.cluster())
     except AllocationError as error:

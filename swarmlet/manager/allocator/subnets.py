@@ -68,7 +68,10 @@ def allocated_network(
 
 
 def _check_subnets(requested_for: Iterable[IPNetwork], others: Iterable[pb.Network]) -> None:
-    """Control refuses a subnet that is taken, but not one that another network is just being given."""
+    """Raises AllocationError if a subnet overlaps another network's.
+
+    Control refuses a subnet that is taken, but not one that another network is just being given.
+    """
     for subnet, other in itertools.product(requested_for, others):
         if any(networks.overlap(subnet, taken) for taken in networks.subnets_of(other)):
             raise AllocationError(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
@@ -94,7 +97,10 @@ def _free_vni(others: Iterable[pb.Network]) -> int:
 def _free_ipv4(
     network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster, of_hosts: Collection[IPNetwork]
 ) -> IPNetwork:
-    """If the hosts' subnets leave no room, the largest give way first: a VPN may route a whole pool."""
+    """Returns the first free IPv4 subnet.
+
+    If the hosts' subnets leave no room, the largest give way first: a VPN may route a whole pool.
+    """
     for shortest in [*sorted({each.prefixlen for each in of_hosts}), 33]:
         avoided = [*used, *(each for each in of_hosts if each.prefixlen >= shortest)]
         if (found := _first_free(network, avoided, cluster)) is not None:

@@ -62,7 +62,10 @@ class Operations:
         self._now = now
 
     async def back_up_service(self, service: pb.Service, deadline: datetime) -> Outcome:
-        """With `stop`, the service stays stopped until the caller stores the outcome, or the deadline."""
+        """Backs up the service's dump or volumes.
+
+        With `stop`, the service stays stopped until the caller stores the outcome, or the deadline.
+        """
         await self._until_settled(service)
         if service.spec.backup.command:
             try:
@@ -171,7 +174,10 @@ class Operations:
             raise
 
     def _own_snapshots(self) -> list[str]:
-        """Without a fixed host, restic would find no earlier snapshot, and read every file again."""
+        """Returns restic's flags that group this swarm's snapshots.
+
+        Without a fixed host, restic would find no earlier snapshot, and read every file again.
+        """
         return ["--host", require_cluster(self._view).id, "--group-by", "host,paths,tags"]
 
     async def _run(

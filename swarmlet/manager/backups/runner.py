@@ -122,7 +122,7 @@ def _concerns_backups(change: Change) -> bool:
 
 
 def _requeue(key: str, tx: Transaction) -> None:
-    """For a run that an earlier leader had begun. A stopped service starts at once."""
+    """Queues a run again that an earlier leader had begun. A stopped service starts at once."""
     with editing_status(tx, key) as status:
         queue_run(status, status.started_at.ToDatetime(UTC))
         status.ClearField("started_at")

@@ -159,7 +159,7 @@ class AcmeSession:
         return None if renew_at is None else renew_at.timestamp(), ask_again_at.timestamp()
 
     def _post(self, url: str, body: Any = None) -> requests.Response:
-        """Without a body it reads."""
+        """Sends a signed request. Without a body it only reads (POST-as-GET)."""
         return self._network.post(url, body, new_nonce_url=self._client.directory["newNonce"])
 
     def _retry_after(self) -> float | None:
@@ -221,7 +221,7 @@ class _Network(client.ClientNetwork):
         self.session.mount("https://", _TrustingAdapter(roots_pem))
 
     def post(self, *args: Any, **kwargs: Any) -> requests.Response:
-        """Authorities may refuse any nonce, and the library tries only two."""
+        """Sends a request, again if its nonce is refused: any may be, and the library tries only two."""
         for _ in range(_NONCE_ATTEMPTS - 1):
             try:
                 return super().post(*args, **kwargs)
@@ -243,7 +243,7 @@ class _TrustingAdapter(HTTPAdapter):
         return host, {"ssl_context": self._context, "cert_reqs": "CERT_REQUIRED"}
 
     def cert_verify(self, *args: Any, **kwargs: Any) -> None:
-        """The context verifies."""
+        """Does nothing: the TLS context verifies the certificate."""
 
 
 @lru_cache(maxsize=1)

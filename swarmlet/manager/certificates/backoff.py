@@ -27,7 +27,10 @@ def failure_after(
     check: NameCheck | None,
     now: float,
 ) -> pb.CertificateFailure:
-    """`check` is None where the name was not checked before the attempt."""
+    """Returns the record of a failed attempt, with the time of the next.
+
+    `check` is None where the name was not checked before the attempt.
+    """
     failure = pb.CertificateFailure(
         message=" ".join(str(error).split())[:MESSAGE_LENGTH_MAX],
         rate_limited=isinstance(error, RateLimited),
@@ -48,20 +51,26 @@ def failure_after(
 
 
 def applies(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> bool:
-    """Other settings deserve another attempt at once, except against the same authority's rate limit."""
+    """Whether the failure's backoff still applies.
+
+    Other settings deserve another attempt at once, except against the same authority's rate limit.
+    """
     if failure.rate_limited:
         return failure.directory_url == settings.directory_url
     return bool(failure.count) and failure.settings_digest == _digest(settings)
 
 
 def idle_until(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> float:
-    """Before this time, not even a check of the name can lead to an order."""
+    """Returns the time before which not even a check of the name can lead to an order."""
     is_open_to_news = failure.check_result not in ("", _REACHED)
     return failure.retry_at.seconds if applies(failure, settings) and not is_open_to_news else 0
 
 
 def may_order(failure: pb.CertificateFailure, settings: pb.ACMEConfig, check: NameCheck, now: float) -> bool:
-    """Once `idle_until` has passed: a name that has been pointed at the swarm need not wait for the rest."""
+    """Whether an order may be placed, once `idle_until` has passed.
+
+    A name that has since been pointed at the swarm need not wait for the rest of the backoff.
+    """
     if not applies(failure, settings) or now >= failure.retry_at.seconds or not check.problem:
         return True
     return _result(check) != failure.check_result and now >= failure.time.seconds + NEW_ADDRESS_SECONDS

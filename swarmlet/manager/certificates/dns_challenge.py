@@ -34,7 +34,7 @@ log = structlog.get_logger(__name__)
 
 
 def removal_at(certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
-    """When the next of the certificate's records is to be removed, in seconds since the epoch."""
+    """Returns when the certificate's next record is to be removed, in seconds since the epoch."""
     return min((record.retry_at.seconds for record in _obsolete(certificate, settings)), default=math.inf)
 
 
@@ -47,7 +47,10 @@ class DnsChallenges:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def lock(self, name: str) -> asyncio.Lock:
-        """A wildcard and its base name share a record, and some providers keep only one value in it."""
+        """Returns the lock of the name's challenge record.
+
+        A wildcard and its base name share a record, and some providers keep only one value in it.
+        """
         return self._locks.setdefault(_record_name(name), asyncio.Lock())
 
     async def publish(

@@ -276,7 +276,10 @@ class _Issuer:
         return await self._outside.check_name(name, thumbprint, settings.resolver, nodes)
 
     async def _order(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
-        """With a DNS provider, a name falls back to the HTTP challenge only if it gets no record."""
+        """Orders the certificate.
+
+        With a DNS provider, a name falls back to the HTTP challenge only if it gets no record.
+        """
         name = certificate.spec.name
         async with self._orders:
             session = await self._connect(settings)

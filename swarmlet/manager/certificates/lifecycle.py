@@ -30,7 +30,10 @@ _NOT_PUBLIC = (
 
 
 def acme_settings(view: Tables, default_directory: str) -> pb.ACMEConfig:
-    """The swarm's, with the default filled in. Without a directory there is no authority."""
+    """Returns the swarm's ACME settings, with the default filled in.
+
+    Without a directory there is no authority.
+    """
     settings, cluster = pb.ACMEConfig(directory_url=default_directory), view.cluster()
     if cluster is not None:
         settings.MergeFrom(cluster.spec.acme)
@@ -113,7 +116,10 @@ class CertificateLifecycle:
 
 
 def _kept_until(certificate: pb.Certificate) -> datetime:
-    """While it spares a route that comes back an order, or holds the authority's backoff."""
+    """Returns until when an unused certificate is kept.
+
+    It stays while it would save a returning route an order, or holds the authority's backoff.
+    """
     unused_since = certificate.unused_since.ToDatetime(UTC)
     useful_until = max(
         certificate.issued.not_after.ToDatetime(UTC),
@@ -132,7 +138,10 @@ def _create(tx: Transaction, host: str, source: pb.CertificateSource.ValueType) 
 
 @edit
 def _set_source(tx: Transaction, certificate_id: str, source: pb.CertificateSource.ValueType) -> None:
-    """What was issued keeps serving until the new source has replaced it."""
+    """Changes who signs an automatic certificate.
+
+    What was issued keeps serving until the new source has replaced it.
+    """
     certificate = tx.get(pb.Certificate, certificate_id)
     if certificate is not None and certificate.spec.automatic:
         with tx.edit(certificate) as changed:

@@ -42,7 +42,10 @@ class _Answer(Enum):
 
 
 async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: Sequence[str]) -> NameCheck:
-    """`resolver` is as in ACMEConfig; `node_addresses` are those of the nodes that are ready."""
+    """Checks whether the name leads to this swarm.
+
+    `resolver` is as in ACMEConfig; `node_addresses` are those of the nodes that are ready.
+    """
     try:
         found = await asyncio.get_running_loop().run_in_executor(_resolving, _resolve, name, resolver)
     except (OSError, DNSError, UnicodeError) as error:
@@ -70,7 +73,10 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
 
 
 def _may_be_behind_nat(addresses: Sequence[str], node_addresses: Sequence[str]) -> bool:
-    """Many routers, and some clouds, let no host reach its own public address."""
+    """Whether the name's addresses may be the swarm's, behind NAT.
+
+    Many routers, and some clouds, let no host reach its own public address.
+    """
     advertised = set(filter(_is_public, node_addresses))
     return any(map(_is_public, addresses)) and (not advertised or not advertised.isdisjoint(addresses))
 

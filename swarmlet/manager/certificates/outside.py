@@ -63,7 +63,7 @@ class Session(Protocol):
         """
 
     def renewal_time(self, chain_pem: bytes) -> tuple[float | None, float]:
-        """When the authority wants the certificate renewed, if it says so, and when to ask again."""
+        """Returns when the authority wants the certificate renewed, if it says so, and when to ask again."""
 
 
 class NameCheck(NamedTuple):
@@ -93,7 +93,7 @@ class DnsProvider(Protocol):
         """Leaves other values of the same name."""
 
     async def is_served(self, record: pb.ChallengeRecord, server: NameServer) -> bool | None:
-        """None if the server does not answer for the zone."""
+        """Whether the server has the record; None if it does not answer for the zone."""
 
 
 class Blocking(Protocol):

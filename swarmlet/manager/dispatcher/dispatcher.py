@@ -195,7 +195,10 @@ class Dispatcher:
         self.draining.begin(left, self.table.revision)
 
     def _known_services(self) -> set[str]:
-        """With standalone containers, and with services that were removed while tasks of theirs still run."""
+        """Returns the ids of all possible entries of the endpoint table.
+
+        They include standalone containers, and services that were removed while tasks of theirs still run.
+        """
         view = self.store.view
         known = {*(service.id for service in view.services), *view.tasks.index_keys("service")}
         known.update(view.tasks.index_keys("one_off"))
@@ -372,10 +375,10 @@ class Dispatcher:
         self.draining.confirmed(session.node_id, session.confirmed_revision)
 
     def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
-        """The desired state, unless the task must first leave the balancers.
+        """Returns the desired state for the agent: RUNNING while the task must still leave the balancers.
 
-        A task that is still active in the table is one whose change this dispatcher has
-        not processed yet: the store may be ahead of the watch.
+        A task that is still active in the table is one whose change this dispatcher has not processed yet:
+        the store may be ahead of the watch.
         """
         if taskstate.is_to_run(task.desired_state):
             return task.desired_state

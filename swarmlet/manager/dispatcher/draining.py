@@ -53,7 +53,7 @@ class DrainingTasks:
         return task_id in self._tasks
 
     def begin(self, task_ids: Iterable[str], revision: int) -> None:
-        """Call when these tasks have left the table by `revision`, and all nodes' sessions know that.
+        """Begins to drain tasks that have left the table by `revision`. All sessions must know that.
 
         Call it even if the tasks are not to stop yet, or cannot be told to: those of a removed service stop a
         moment later, and a node that is down may come back while others still send connections to it.
@@ -81,7 +81,7 @@ class DrainingTasks:
                     yield node.id
 
     def confirmed(self, node_id: str, revision: int) -> None:
-        """Call when the node no longer sends connections to tasks that had left the table by `revision`."""
+        """Records that the node sends no connections to tasks that had left the table by `revision`."""
         if self.slow_nodes.get(node_id, revision + 1) <= revision:
             del self.slow_nodes[node_id]
             log.info("the node has caught up", node=node_id)
@@ -100,7 +100,7 @@ class DrainingTasks:
                 change.nodes.setdefault(node_id, None)
 
     def gone(self, node_id: str) -> None:
-        """Call for a node that is DOWN or was removed."""
+        """Stops waiting for a node that is DOWN or was removed."""
         self.slow_nodes.pop(node_id, None)
         for change in self._changes:
             change.nodes.pop(node_id, None)

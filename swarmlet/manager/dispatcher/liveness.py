@@ -76,7 +76,7 @@ class Liveness:
         return set(self._deadlines)
 
     def record_heartbeat(self, node_id: str, period_seconds: float) -> None:
-        """Call when the node gave a sign of life; it will give the next within `period_seconds`."""
+        """Records a sign of life from the node, which will give the next within `period_seconds`."""
         known = node_id in self._deadlines and node_id not in self._restarting
         self._restarting.discard(node_id)
         deadline = self._clock.time() + MISSED_PERIODS * period_seconds
@@ -86,7 +86,7 @@ class Liveness:
 
     @contextmanager
     def answering(self, node_id: str) -> Iterator[None]:
-        """While the node waits for this manager's answer, its silence does not count."""
+        """Suspends the node's deadline during the block, in which it waits for this manager's answer."""
         self._answering[node_id] += 1
         try:
             yield
@@ -98,7 +98,7 @@ class Liveness:
                     self.record_heartbeat(node_id, self._period_seconds())
 
     def removed(self, node_id: str) -> None:
-        """Call when the node was removed from the cluster."""
+        """Forgets a node that was removed from the cluster."""
         self._deadlines.pop(node_id, None)
         self._restarting.discard(node_id)
         self._locks.pop(node_id, None)

@@ -38,5 +38,5 @@ class TaskMetrics:
 
 
 def _seconds(start: Timestamp, end: Timestamp) -> float:
-    """Both are by managers' clocks, which may differ a little."""
+    """Returns the seconds between two times, at least 0: managers' clocks may differ a little."""
     return max(0.0, (end.ToNanoseconds() - start.ToNanoseconds()) / 1e9)

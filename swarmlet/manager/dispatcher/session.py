@@ -60,7 +60,7 @@ class Source(SurroundingsSource, Protocol):
     def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo: ...
 
     def caught_up(self, session: Session) -> None:
-        """Call when `confirmed_revision` may have risen."""
+        """Tells the source that the session's `confirmed_revision` may have risen."""
 
 
 class Registry(Protocol):
@@ -85,7 +85,7 @@ class MessageSink(Protocol):
         """Sends one serialised ManagerMessage, given in parts."""
 
     def end(self) -> None:
-        """Called when the session is closed; `Session.error` says why."""
+        """Tells the sink that the session is closed; `Session.error` says why."""
 
 
 class _Closable(Protocol):
@@ -187,7 +187,7 @@ class Session:
         self.call()
 
     def call_with_deltas(self) -> None:
-        """Has all changes that the agent does not know yet sent soon."""
+        """Schedules sending all changes that the agent does not know yet."""
         self._difference_due = True
         self.call()
 
@@ -201,7 +201,7 @@ class Session:
         self.call()
 
     def call(self) -> None:
-        """Has pending messages sent soon."""
+        """Schedules sending the pending messages."""
         if not self._is_called and not self.closed.is_set():
             self._is_called = True
             self._registry.call(self)
@@ -231,7 +231,7 @@ class Session:
         self.call()
 
     def applied(self, version: int) -> None:
-        """Call when the agent has applied `version`, and with it all earlier ones."""
+        """Records that the agent has applied `version`, and with it all earlier ones."""
         if version > self._version:
             return
         for old in [v for v in self._deltas_of_version if v <= version]:
@@ -436,12 +436,12 @@ class Session:
 
 @functools.lru_cache(maxsize=VERSIONS_UNCONFIRMED_MAX)
 def _versioned(version: int) -> bytes:
-    """The beginning of assignments that are nothing but news for all nodes."""
+    """Returns the serialised head of assignments that contain only changes for all nodes."""
     return pb.ManagerMessage(assignments=pb.Assignments(version=version)).SerializeToString()
 
 
 def _split_off_payloads(assignments: pb.Assignments) -> list[pb.Assignments]:
-    """Messages with the data of all secrets and configs, if that is too much for one."""
+    """Moves the data of secrets and configs into messages of their own, if it is too much for one."""
     payloads: list[pb.Secret | pb.Config] = [*assignments.secrets, *assignments.configs]
     if sum(len(each.spec.data) for each in payloads) <= PAYLOAD_BYTES_MAX:
         return []

@@ -77,19 +77,19 @@ class Sessions:
             del self._on[network_id]
 
     def call(self, session: Session) -> None:
-        """Has the session send its messages a moment later, together with all others."""
+        """Schedules sending the session's messages in a moment, together with those of all others."""
         if not self._called:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * URGENT_SHARE_SECONDS)
             asyncio.get_running_loop().call_later(delay_seconds, self._flush_called)
         self._called[session] = None
 
     def call_later(self, session: Session) -> None:
-        """The same for changes that no task waits for, with a delay that grows with the number of agents."""
+        """Schedules changes that no task waits for, with a delay that grows with the number of agents."""
         self._called_later[session] = None
         self._schedule_flush()
 
     def addresses_changed(self) -> None:
-        """Has all sessions told later."""
+        """Schedules sending the changed addresses of nodes to all sessions."""
         self._have_addresses_changed = True
         self._schedule_flush()
 
@@ -158,7 +158,7 @@ class Sessions:
         return list(self._moved)
 
     def wake_waiting(self, node_id: str) -> None:
-        """Call when the node has changed or has a session: `connected` then checks again."""
+        """Makes `connected` check again, after the node has changed or got a session."""
         moved = self._moved.pop(node_id, None)
         if moved is not None:
             moved.set()

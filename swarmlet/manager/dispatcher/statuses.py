@@ -55,7 +55,7 @@ class StatusWriter:
         self._wake = asyncio.Event()
 
     def add(self, report: Report) -> None:
-        """Raises Unavailable when the node reports faster than the cluster can store."""
+        """Queues a report. Raises Unavailable when the node reports faster than the cluster can store."""
         if self._waiting[report.node_id] >= REPORTS_WAITING_MAX:
             raise Unavailable("too many reports are waiting: report again in a new session")
         self._waiting[report.node_id] += 1
@@ -83,7 +83,7 @@ class StatusWriter:
         self._wake.clear()
 
     async def _commit_all(self, reports: list[Report]) -> list[Report]:
-        """Some at a time, so that the event loop can do other work; returns what has to be tried again."""
+        """Commits the reports in batches, so that the event loop is not blocked. Returns those to retry."""
         waiting: list[Report] = []
         for start in range(0, len(reports), REPORTS_AT_A_TIME):
             some = reports[start : start + REPORTS_AT_A_TIME]
@@ -145,7 +145,10 @@ class Descriptions:
 
 
 def _describe(session: Session, description: pb.NodeDescription, transaction: Transaction) -> None:
-    """Does nothing after the session's end: the node may have a new session with a newer description."""
+    """Stores the node's description.
+
+    Does nothing after the session's end: the node may have a new session with a newer description.
+    """
     node = transaction.get(pb.Node, session.node_id)
     if node is not None and node.description != description and not session.closed.is_set():
         with transaction.edit(node) as changed:

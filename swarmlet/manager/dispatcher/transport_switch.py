@@ -42,7 +42,7 @@ def transport_for(nodes: int, current: pb.SessionTransport.ValueType) -> pb.Sess
 
 
 async def migrate_sessions(leader: Leader, address: str) -> None:
-    """Has agents with the other transport connect again to `address`, the leader's. Runs until cancelled.
+    """Makes agents with the other transport reconnect to `address`, the leader's. Runs until cancelled.
 
     A session that carries logs or a command in a task is left alone until these have ended.
     """

@@ -31,14 +31,14 @@ RESPONSE_BYTES_MAX = 2 << 20
 
 
 def check_hello(hello: pb.Hello) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the address, boot id or description is beyond its limits."""
     if len(hello.address) > ADDRESS_LENGTH_MAX or len(hello.boot_id) > ADDRESS_LENGTH_MAX:
         raise InvalidArgument("the node's address or boot id is too long")
     check_description(hello.description)
 
 
 def check_description(description: pb.NodeDescription) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the description is too large, or claims impossible resources."""
     _check_size("the node's description", description, DESCRIPTION_BYTES_MAX)
     resources = description.resources
     amounts = (resources.nano_cpus, resources.memory_bytes, resources.pids)
@@ -47,7 +47,7 @@ def check_description(description: pb.NodeDescription) -> None:
 
 
 def check_log_batch(batch: pb.LogBatch) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the batch is too large, or has an invalid timestamp."""
     _check_size("a batch of log lines", batch, LOG_BATCH_BYTES_MAX)
     times = [line.timestamp for line in batch.lines]
     if not all(0 <= time.seconds <= LOG_SECONDS_MAX and 0 <= time.nanos < 10**9 for time in times):
@@ -55,12 +55,12 @@ def check_log_batch(batch: pb.LogBatch) -> None:
 
 
 def check_response(response: pb.AgentAnswer) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the response is too large."""
     _check_size("an answer", response, RESPONSE_BYTES_MAX)
 
 
 def check_network_report(report: pb.NetworkReport) -> None:
-    """Raises InvalidArgument."""
+    """Raises InvalidArgument if the report is too large."""
     _check_size("a report of networks", report, NETWORK_REPORT_BYTES_MAX)
 
 

@@ -71,7 +71,10 @@ class Autoscaler:
         return plan
 
     def _wanted(self, service: pb.Service, shares: Sequence[float], now: datetime) -> int:
-        """Up at once to what is needed, but down only to what was enough for the whole window."""
+        """Returns the desired number of replicas.
+
+        It rises at once to what is needed, but falls only to what was enough for the whole window.
+        """
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale
         window = timedelta(microseconds=bounds.window_ns // 1_000) or WINDOW

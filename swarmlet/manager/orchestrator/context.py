@@ -82,7 +82,7 @@ class PlanContext:
         return restart.nanoseconds(self.service.spec.canary.wait_ns)
 
     def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
-        """Tasks of removed services that are still stopping and have one of the volumes."""
+        """Returns the tasks of removed services that are still stopping and have one of the volumes."""
         users = [task for volume in volumes for task in self.view.tasks.find("volume", volume)]
         return [t for t in users if is_occupying(t) and self.view.services.get(t.service_id) is None]
 
@@ -119,7 +119,10 @@ class SlotTasks:
 
 
 def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
-    """`tasks` are all of one slot, at least one. The best of each kind comes first."""
+    """Sorts the tasks of one slot, at least one, into current and outdated ones.
+
+    The best of each kind comes first.
+    """
     slot = SlotTasks(sorted(tasks, key=age_order))
     for task in slot.tasks:
         if is_desired_up(task):

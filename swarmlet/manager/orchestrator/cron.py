@@ -57,7 +57,7 @@ def _begin_or_skip(
 
 
 def _reason_to_skip(s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
-    """Empty when the run may begin."""
+    """Returns why the run that is due is skipped; empty if it may begin."""
     if are_paused(s.view):
         return "schedules are paused"
     newest = next_run(schedule, max(due - timedelta(seconds=1), s.now - LATE_MAX))

@@ -155,7 +155,7 @@ def hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> 
 
 @edit
 def interrupt_hold(tx: Transaction, s: PlanContext) -> None:
-    """For the time that further canaries take."""
+    """Shows a held update as updating again, for the time that further canaries take."""
     if (service := unchanged_service(tx, s.service)) is not None:
         with tx.edit(service) as changed:
             changed.update_status.state = pb.UPDATE_STATE_UPDATING

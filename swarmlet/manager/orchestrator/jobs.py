@@ -168,7 +168,7 @@ def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
 
 
 def _plan_node(view: Tables, node_id: str, _now: datetime, plan: Plan) -> None:
-    """The jobs with a task on the node that has not ended, and all that run on every node."""
+    """Queues the jobs with a task on the node that has not ended, and all that run on every node."""
     there = {t.service_id for t in view.tasks.find("node", node_id) if not is_terminal(t.status.state)}
     jobs = (service for service in view.services if is_job(service.spec.mode))
     plan.others.extend(job.id for job in jobs if job.id in there or mode_of(job) == "global_job")

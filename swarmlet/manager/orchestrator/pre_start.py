@@ -31,7 +31,10 @@ from swarmlet.util.quantities import format_duration
 
 
 def plan_pre_start(s: PlanContext, plan: Plan) -> None:
-    """Also stops the tasks of steps that are no longer wanted, as after a rollback."""
+    """Plans the service's next `pre_start` step.
+
+    Also stops the tasks of steps that are no longer wanted, as after a rollback.
+    """
     gate = s.service.gate
     tasks = _step_tasks(s.view, s.service.id)
     plan.edits.extend(
@@ -87,7 +90,10 @@ def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: Plan
 
 
 def _is_down_past_grace(s: PlanContext, node_id: str, plan: Plan) -> bool:
-    """A daemon that is back soon reports how the task has ended. That of a removed node is orphaned."""
+    """Whether the node has been Down for NO_NODE_MAX.
+
+    A daemon that is back sooner reports how the task has ended. The task of a removed node is orphaned.
+    """
     node = s.view.nodes.get(node_id)
     if node is None or node.status.state != pb.NODE_STATE_DOWN:
         return False

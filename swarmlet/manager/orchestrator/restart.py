@@ -20,7 +20,7 @@ GROWING_DELAY_NS_MIN = 10**9
 
 
 def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:
-    """The policy's delay; if there is a maximum delay, it doubles with every further restart in a row."""
+    """Returns the policy's restart delay. With a maximum delay, it doubles with every restart in a row."""
     delay_ns = policy.delay_ns if policy.HasField("delay_ns") else RESTART_DELAY_NS
     if restarts > 1 and policy.max_delay_ns > delay_ns:
         grown = max(delay_ns, GROWING_DELAY_NS_MIN) << min(restarts - 1, 63)

@@ -147,7 +147,10 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
 
 
 def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:
-    """First the canaries of a rollout that this one has superseded, then the slots that serve."""
+    """Returns the outdated slots in the order in which they become canaries.
+
+    First come the canaries of a rollout that this one has superseded, then the slots that serve.
+    """
     if s.is_global:
         constraints = s.service.spec.task_template.placement.constraints
         nodes = ((slot, s.view.nodes.get(slot.old.node_id)) for slot in outdated)
@@ -228,7 +231,10 @@ def _had_no_node(s: PlanContext, slot: SlotTasks, since: int) -> bool:
 
 
 def _is_of_update(s: PlanContext, task: pb.Task) -> bool:
-    """For tasks that are up to date. Canaries stay of their update however often the service is scaled."""
+    """Whether a task that is up to date belongs to the present update.
+
+    Canaries belong to it however often the service is scaled.
+    """
     return s.is_held_back or task.spec_version == s.service.spec_version
 
 
@@ -415,7 +421,10 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
 
 
 def _missing(view: Tables, spec: pb.ServiceSpec) -> str:
-    """Something that the spec refers to and that is gone; the store would not take such a spec."""
+    """Names something that the spec refers to and that was removed; else empty.
+
+    The store would refuse such a spec.
+    """
     for kind in REFERENCES:
         for object_id in view.services.keys(kind, pb.Service(spec=spec)):
             if view.table_of_kind(kind).get(str(object_id)) is None:

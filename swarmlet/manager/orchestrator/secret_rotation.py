@@ -59,7 +59,10 @@ def _failure(s: PlanContext, slot: SlotTasks) -> pb.Task | None:
 
 @edit
 def _rotate_stable(tx: Transaction, s: PlanContext) -> None:
-    """The previous spec changes too: a rollback of the canaries must not bring the old password back."""
+    """Gives the stable revision the rotated secrets.
+
+    The previous spec changes too: a rollback of the canaries must not bring the old password back.
+    """
     if (service := unchanged_service(tx, s.service)) is None:
         return
     with tx.edit(service) as changed:

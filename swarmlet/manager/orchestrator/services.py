@@ -97,7 +97,10 @@ def _slot_inputs(task: pb.Task) -> object:
 
 
 def _progress(task: pb.Task) -> int:
-    """Until a task starts, planners only ask whether one that has to wait has a node, and is prepared."""
+    """Returns the task's state, reduced to what planners distinguish.
+
+    Until a task starts, planners only ask whether one that has to wait has a node, and is prepared.
+    """
     state = task.status.state
     if state >= pb.TASK_STATE_STARTING or task.desired_state != pb.TASK_STATE_READY:
         return max(state, pb.TASK_STATE_STARTING)
@@ -186,7 +189,7 @@ def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
 def _superfluous(
     s: PlanContext, slots: list[SlotTasks], count: int
 ) -> Generator[None, None, list[SlotTasks]]:
-    """Slots to give up: first idle ones, then those on nodes with most of the tasks, then the highest."""
+    """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest."""
     if count <= 0:
         return []
     on_node: dict[str, int] = {}

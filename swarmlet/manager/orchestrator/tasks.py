@@ -48,7 +48,7 @@ def takes_tasks(node: pb.Node) -> bool:
 
 
 def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
-    """For tasks with this endpoint: by the node's availability, or because its host shuts down."""
+    """Whether tasks with this endpoint must leave the node: it is drained, or its host shuts down."""
     return availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN or is_shutting_down(node)
 
 
@@ -64,7 +64,10 @@ def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
 
 
 def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
-    """Tasks on a paused node are left alone, whatever its labels say now."""
+    """Whether the node no longer meets the task's constraints.
+
+    Tasks on a paused node are left alone, whatever its labels say now.
+    """
     constraints = task.spec.placement.constraints
     is_active = availability_for(node, task.endpoint.spec) == pb.NODE_AVAILABILITY_ACTIVE
     return bool(constraints) and is_active and not node_matches(constraints, node)
@@ -83,7 +86,7 @@ def was_assigned(task: pb.Task) -> bool:
 
 
 def mode_of(service: pb.Service) -> str:
-    """ "replicated", "global", "replicated_job" or "global_job"."""
+    """Returns "replicated", "global", "replicated_job" or "global_job"."""
     return service.spec.mode.WhichOneof("mode") or "replicated"
 
 
@@ -115,13 +118,13 @@ def age_order(task: pb.Task) -> tuple[int, int, int, int, str]:
 
 
 def ended_at(task: pb.Task) -> datetime:
-    """When the task ended: by the agent's clock, but within the managers' times for the task."""
+    """Returns when the task ended: by the agent's clock, but within the managers' times for the task."""
     at, earliest, latest = (time_of(s) for s in (task.status.timestamp, task.created_at, task.updated_at))
     return max(earliest, min(at, latest)) if task.HasField("updated_at") else max(earliest, at)
 
 
 def reached_running_at(task: pb.Task) -> datetime | None:
-    """When the task first ran, or ended by itself without having run; None while neither is so.
+    """Returns when the task first ran, or ended by itself without having run; else None.
 
     A task that was stopped before it ran, as by a drain, has shown nothing about its revision.
     """
@@ -230,7 +233,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
 def stop(
     tx: Transaction, task_id: str, now: datetime, desired: pb.TaskState.ValueType = pb.TASK_STATE_SHUTDOWN
 ) -> None:
-    """Raises the desired state of a task; it is never lowered again."""
+    """Advances the desired state of a task, which is never lowered again."""
     task = tx.get(pb.Task, task_id)
     if task is not None and task.desired_state < desired:
         shut_down(tx, task, desired, now)

@@ -45,7 +45,10 @@ Check = Callable[[NodeInfo], Collection[str]]
 
 
 def _ready(task: pb.Task) -> Check:
-    """The node is up and takes new tasks; a drained or paused one still takes the router and restic."""
+    """Checks that the node is up and takes new tasks.
+
+    A drained or paused one still takes the router and restic.
+    """
 
     def check(account: NodeInfo) -> Collection[str]:
         if account.is_ready:
@@ -64,7 +67,7 @@ def _ready(task: pb.Task) -> Check:
 
 
 def _plugins(task: pb.Task) -> Check | None:
-    """The node's engine has the drivers of the task's volumes, networks and log."""
+    """Checks that the node's engine has the drivers of the task's volumes, networks and log."""
     needed = {
         ("Volume", mount.volume_options.driver_config.name)
         for mount in task.spec.container_spec.mounts
@@ -93,7 +96,7 @@ def _plugins(task: pb.Task) -> Check | None:
 
 
 def _network_configuration(task: pb.Task) -> Check | None:
-    """The node has the configuration networks that the task's refer to, and a version that can run it."""
+    """Checks that the node has the task's config-only networks, and a version that can run the task."""
     on = [each.network for each in task.networks_attachments]
     templates = sorted({network.spec.config_from.network for network in on} - {""})
     level = max((network.node_feature_level for network in on), default=0)
@@ -111,7 +114,7 @@ def _network_configuration(task: pb.Task) -> Check | None:
 
 
 def _overlays(task: pb.Task) -> Check | None:
-    """A container's node has the networks that the task is on."""
+    """Checks that a container's node has the networks that the task is on."""
     is_needed = any(
         not networks.is_node_local(each.network) and not each.network.spec.ingress
         for each in task.networks_attachments
@@ -125,7 +128,7 @@ def _overlays(task: pb.Task) -> Check | None:
 
 
 def _encryption(task: pb.Task) -> Check | None:
-    """A container's node can encrypt the traffic on networks that ask for it."""
+    """Checks that a container's node can encrypt the traffic on networks that ask for it."""
 
     def check(account: NodeInfo) -> Collection[str]:
         reason = account.node.description.engine.without_encryption
@@ -137,7 +140,7 @@ def _encryption(task: pb.Task) -> Check | None:
 
 
 def _routes(task: pb.Task) -> Check | None:
-    """Routers can reach a task with routes on the node."""
+    """Checks that routers can reach a task with routes on the node."""
 
     def check(account: NodeInfo) -> Collection[str]:
         reason = why_no_routes(account.node)
@@ -147,7 +150,7 @@ def _routes(task: pb.Task) -> Check | None:
 
 
 def _constraints(task: pb.Task) -> Check | None:
-    """The node satisfies the placement constraints."""
+    """Checks that the node satisfies the placement constraints."""
     constraints: dict[str, Constraint | None] = {}
     for expression in task.spec.placement.constraints:
         try:
@@ -163,7 +166,7 @@ def _constraints(task: pb.Task) -> Check | None:
 
 
 def _platform(task: pb.Task) -> Check | None:
-    """The image exists for the node's operating system and processor."""
+    """Checks that the image exists for the node's operating system and processor."""
 
     def normal(platform: pb.Platform) -> tuple[str, str]:
         return platform.os, _ARCHITECTURE_SYNONYMS.get(platform.architecture, platform.architecture)
@@ -180,7 +183,10 @@ def _platform(task: pb.Task) -> Check | None:
 
 
 def _version(task: pb.Task) -> Check | None:
-    """The node's agent knows the features that the task needs; an older one would start it without them."""
+    """Checks that the node's agent knows the features that the task needs.
+
+    An older one would start it without them.
+    """
     levels = {}
     if task.one_off == pb.ONE_OFF_RUN:
         levels["service run"] = DEPLOYMENTS_LEVEL
@@ -194,7 +200,7 @@ def _version(task: pb.Task) -> Check | None:
 
 
 def _pushed_image(task: pb.Task) -> Check | None:
-    """The node has an engine, and a version that gets pushed images."""
+    """Checks that the node has an engine, and a version that gets pushed images."""
 
     def check(account: NodeInfo) -> Collection[str]:
         return () if stores_images(account.node) else ["no Docker Engine, or an older Swarmlet"]
@@ -203,7 +209,7 @@ def _pushed_image(task: pb.Task) -> Check | None:
 
 
 def _current_volumes(task: pb.Task) -> Check | None:
-    """The node's copy of none of the task's volumes is superseded."""
+    """Checks that the node has no superseded copy of one of the task's volumes."""
     names = {mount.source for mount in local_mounts(task.spec)}
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -213,7 +219,7 @@ def _current_volumes(task: pb.Task) -> Check | None:
 
 
 def _resources(task: pb.Task) -> Check | None:
-    """What the task reserves is not reserved by others."""
+    """Checks that what the task reserves is not reserved by others."""
     reserved = task.spec.resources.reservations
     nano_cpus, memory_bytes, generic = reserved.nano_cpus, reserved.memory_bytes, wanted_by(task)
 
@@ -232,7 +238,7 @@ def _resources(task: pb.Task) -> Check | None:
 
 
 def _host_ports(task: pb.Task) -> Check | None:
-    """No other task on the node publishes the same port of the same address in host mode."""
+    """Checks that no other task on the node publishes the same port of the same address in host mode."""
     ports = list(host_ports(task))
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -243,7 +249,7 @@ def _host_ports(task: pb.Task) -> Check | None:
 
 
 def _max_replicas(task: pb.Task) -> Check | None:
-    """The node has fewer tasks of the service than may be on one node."""
+    """Checks that the node has fewer tasks of the service than may be on one node."""
     limit = task.spec.placement.max_replicas
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -337,7 +343,7 @@ def _nodes(count: int) -> str:
 
 
 def _size(count_bytes: int) -> str:
-    """As in reservations: 512MiB, 1.5GiB."""
+    """Formats a size as in reservations: 512MiB, 1.5GiB."""
     units = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B"))
     unit, name = next(u for u in units if count_bytes >= u[0])
     return f"{count_bytes / unit:.4g}{name}"

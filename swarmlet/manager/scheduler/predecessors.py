@@ -25,7 +25,7 @@ def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
 
 
 def replaced_on_nodes(view: Tables, tasks: Iterable[pb.Task]) -> Counter[str]:
-    """By node, the number of running tasks that the given tasks will replace, and need not avoid."""
+    """Counts, by node, the running tasks that the given tasks will replace, and need not avoid."""
     pairs = ((task, predecessor_of(view, task)) for task in tasks)
     return Counter(
         old.node_id

@@ -119,7 +119,7 @@ class Rebalancer:
         best.account.release(best)
 
         def places(node: pb.Node) -> list[tuple[str, ...]]:
-            """From the widest to the narrowest that the scheduler compares; the last is the node."""
+            """Returns the spread groups of the node, from the widest to the node itself."""
             facts = [node_fact(node, label) or "" for label in labels]
             return [tuple(facts[: depth + 1]) for depth in range(len(facts))] + [(*facts, node.id)]
 

@@ -99,7 +99,10 @@ class _Pass:
 
 
 def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
-    """Changes to the nodes between two steps only make room, or are noticed by the edits."""
+    """Yields the edits that place the waiting tasks, and None where planning may pause.
+
+    Changes to the nodes between two steps only make room, or are noticed by the edits.
+    """
     yield from p.node_set.refresh(p.view)
     if (p.view.cluster() or pb.Cluster()).recovery.holds_tasks:
         for task in (task for task in waiting if not task.one_off):
@@ -134,7 +137,7 @@ def _left_its_node(change: Change) -> bool:
 
 
 def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
-    """Tasks that every filter judges alike, together; those with a node of their own come first."""
+    """Groups the tasks that every filter treats alike; those with a node of their own come first."""
     groups: dict[object, list[pb.Task]] = {}
     for task in waiting:
         own = task.id if task.one_off else ""

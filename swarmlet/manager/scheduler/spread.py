@@ -102,7 +102,10 @@ class Branch:
         )
 
     def _is_nearly_full(self, node: pb.Node) -> bool:
-        """A full disk is no reason to send a task away from its data."""
+        """Whether the node's disk is nearly full and has none of the task's volumes.
+
+        A full disk is no reason to send a task away from its data.
+        """
         described = node.description
         return described.disk.nearly_full and set(volume_names(self._task)).isdisjoint(
             described.volumes.names

@@ -32,7 +32,10 @@ PASSES_MAX = 100
 async def try_placement(
     view: Tables, request: pb.PreviewServicesRequest, now: datetime
 ) -> dict[str, list[pb.UnplacedTasks]]:
-    """By the names of the request's services; without those that have too many tasks to try."""
+    """Returns the tasks that would find no node, by the names of the request's services.
+
+    Services with too many tasks to try are left out.
+    """
     tables = (view.clusters, view.nodes, view.networks, view.services, view.volume_claims, view.tasks)
     # Stored objects never change, so this list stays consistent.
     objects: list[StoredObject] = [value for table in tables for value in table]
@@ -125,7 +128,7 @@ class _Trial:
             yield
 
     def _task(self, service: pb.Service, slot: Slot) -> pb.Task:
-        """As the allocator hands it to the scheduler, but without addresses."""
+        """Returns a task as the allocator hands it to the scheduler, but without addresses."""
         spec = service.spec
         task = pb.Task(
             id=next(self._ids),
@@ -153,7 +156,10 @@ class _Trial:
         self._view.tasks.put(task)
 
     def _schedule(self) -> Iterator[None]:
-        """A task that has a node ends its predecessor, which may make room for others."""
+        """Runs the scheduler in passes.
+
+        A task that has a node ends its predecessor, which may make room for others.
+        """
         view = self._view
         for _ in range(PASSES_MAX):
             for edit in self._scheduler.plan(view, KEY, self._now).gradual:

@@ -117,7 +117,7 @@ class Bindings:
         binding.is_expected = node_id == expected_node_id(hostname)
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
-        """`_locate`, once for all tasks of a service that share the volume."""
+        """Returns the result of `_locate`, cached for all tasks of a service that share the volume."""
         if (key, task.service_id) not in self._located:
             try:
                 self._located[key, task.service_id] = self._locate(key, task, released_id)

@@ -62,7 +62,7 @@ class Sealed:
         return self.header.encryption.by_unlock_key
 
     def open(self, passphrase: str | None = None, *, unlock_key: bytes = b"") -> bytes:
-        """The state. Raises InvalidArgument for a wrong passphrase or unlock key."""
+        """Decrypts and returns the state. Raises InvalidArgument for a wrong passphrase or unlock key."""
         state = self._payload
         if self.is_encrypted:
             what = "unlock key" if self.needs_unlock_key else "passphrase"
@@ -116,7 +116,7 @@ def encode(
 
 
 def decode(data: bytes, source: str) -> Sealed:
-    """Raises InvalidArgument, naming `source`, for anything but a complete backup."""
+    """Parses a backup file. Raises InvalidArgument, naming `source`, for anything but a complete backup."""
     start = len(MAGIC) + _LENGTH.size
     if data[: len(MAGIC)] != MAGIC:
         raise InvalidArgument(f"{source} is not a backup that this version can read")

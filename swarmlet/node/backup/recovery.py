@@ -145,7 +145,7 @@ async def backup(
     author: pb.Author,
     now: Callable[[], datetime],
 ) -> AsyncGenerator[pb.BackupResponse, None]:
-    """Everything that was committed before the call, as of one raft index.
+    """Yields a backup of everything that was committed before the call, as of one raft index.
 
     It is recorded for `author` first. Without a leader: this manager's own state, unrecorded, with a warning.
     """

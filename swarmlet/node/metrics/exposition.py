@@ -18,7 +18,7 @@ for _collector in (ProcessCollector, PlatformCollector, GCCollector):
 
 
 def exposition(samples: Samples) -> bytes:
-    """May be called in a thread."""
+    """Returns the samples in Prometheus's text format. May be called in a thread."""
     return generate_latest(_SamplesCollector(samples)) + generate_latest(_PROCESS)
 
 

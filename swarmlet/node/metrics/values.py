@@ -134,7 +134,10 @@ def collect_routes(samples: Samples, routes: Mapping[RouteKey, RouteTraffic]) ->
 
 
 def collect_disk(samples: Samples, state_dir: Path) -> None:
-    """Blocks for as long as the file system does."""
+    """Adds the size and free space of the state directory's disk.
+
+    Blocks for as long as the file system does.
+    """
     disk = os.statvfs(state_dir)
     samples.add(c.DISK_FREE, disk.f_bavail * disk.f_frsize)
     samples.add(c.DISK_SIZE, disk.f_blocks * disk.f_frsize)

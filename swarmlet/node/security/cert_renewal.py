@@ -72,7 +72,7 @@ class CertificateRenewer:
         return channel(address, self.identity, target=MANAGER_NAME)
 
     def follow(self, info: pb.SessionInfo) -> None:
-        """Takes the leader's list of trusted roots, and the key that should have signed the certificate."""
+        """Records the leader's list of trusted roots, and the key that should have signed the certificate."""
         if not info.trusted_roots_pem:
             return
         self._desired_roots = info.trusted_roots_pem

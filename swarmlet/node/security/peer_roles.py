@@ -56,12 +56,12 @@ class PeerGuard:
     _unheard: set[str] = field(init=False, default_factory=set)
 
     def register_caller(self, caller: Peer) -> None:
-        """Call it before passing on any message from the caller."""
+        """Records the caller's identity. Call it before passing on any of its messages."""
         self._callers[caller.node_id] = caller
         self._unheard.discard(caller.node_id)
 
     def is_removed(self, node_id: str) -> bool:
-        """For a caller that `register_caller` has seen."""
+        """Whether the node was removed from the swarm. `register_caller` must have seen it."""
         return self.standing.is_removed(self._callers[node_id])
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:

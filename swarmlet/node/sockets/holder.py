@@ -114,7 +114,7 @@ class _SocketHolder:
                     self._restarting.touch()
 
     def _await_daemon(self) -> socket.socket | None:
-        """None when this socket holder was replaced, or is no longer needed."""
+        """Waits for a daemon's connection; None if this socket holder was replaced or is not needed."""
         deadline = time.monotonic() + RESTARTING_TIMEOUT_SECONDS
         while self._is_in_place(self._handover) and any(map(self._is_in_place, self._listeners)):
             is_overdue = time.monotonic() > deadline
@@ -149,7 +149,7 @@ class _SocketHolder:
 
 
 def _inode(bound: socket.socket) -> int:
-    """Of the file that is at the socket's path now; 0 if there is none."""
+    """Returns the inode of the file that is at the socket's path now; 0 if there is none."""
     try:
         return Path(bound.getsockname()).stat().st_ino
     except OSError:

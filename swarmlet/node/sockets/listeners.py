@@ -47,9 +47,10 @@ class Listeners:
         self.warnings: list[str] = []
 
     def open(self, *, keep: bool) -> None:
-        """With `keep`, or where one ran before, a socket holder holds what systemd does not.
+        """Opens the sockets for Docker's clients.
 
-        Raises FailedPrecondition if the socket that --docker-socket names cannot be used.
+        With `keep`, or where one ran before, a socket holder holds what systemd does not. Raises
+        FailedPrecondition if the socket that --docker-socket names cannot be used.
         """
         if self._is_off:
             return
@@ -107,7 +108,10 @@ class Listeners:
         return self._docker_socket == NOWHERE
 
     def _open(self, paths: list[Path], kept: list[socket.socket]) -> list[socket.socket]:
-        """The first path is the host's socket. Returns the sockets that are not systemd's."""
+        """Opens the sockets, and returns those that are not systemd's.
+
+        The first path is the host's socket.
+        """
         public, own = paths[0], []
         for path in paths:
             try:
@@ -130,7 +134,7 @@ class Listeners:
 
 
 def refuse_waiting(passed: Sequence[PassedSocket], local: Path, reason: str) -> None:
-    """For a daemon that has failed: systemd would let Docker's clients wait until one starts."""
+    """Refuses the waiting clients of a daemon that has failed: systemd would let them wait for the next."""
     for each in passed:
         if each.socket.getsockname() != str(local):
             for _ in range(socket.SOMAXCONN):

@@ -40,7 +40,10 @@ def take_address() -> str:
 
 
 def notify(address: str, state: str) -> None:
-    """Does nothing without an address: then no service manager waits for the daemon."""
+    """Sends a state to the service manager.
+
+    Does nothing without an address: then no service manager waits for the daemon.
+    """
     if not address:
         return
     try:

@@ -50,7 +50,7 @@ def examine(directory: Path, now: datetime, unlock_key: Callable[[], str] = lamb
 
 
 def stopped_state(directory: Path) -> StateDir:
-    """Takes the directory of a daemon that is stopped. Raises FailedPrecondition."""
+    """Opens and locks the state directory of a stopped daemon. Raises FailedPrecondition."""
     if not directory.is_dir():
         raise FailedPrecondition(f"there is no state directory {directory}; name it with --state-dir")
     if not (directory / "lock").exists():

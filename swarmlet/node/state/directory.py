@@ -78,7 +78,7 @@ class StateDir:
     """One daemon's directory. Blocking calls, all short."""
 
     def __init__(self, path: Path) -> None:
-        """Takes the directory for this process. Raises FailedPrecondition when it is taken or unusable."""
+        """Locks the directory for this process. Raises FailedPrecondition when it is taken or unusable."""
         self.path = path
         self.certificates = path / "certificates"
         self.keys = path / "keys"
@@ -116,7 +116,7 @@ class StateDir:
             )
 
     def _written(self) -> tuple[int, str]:
-        """Format and version of the directory; 0 and "" if no daemon has recorded them yet."""
+        """Returns the format and version of the directory; 0 and "" if no daemon has recorded them yet."""
         path = self.path / "version.json"
         return _read(path, lambda v: (int(v["format"]), str(v["version"])), "remove it") or (0, "")
 
@@ -132,7 +132,7 @@ class StateDir:
         return _read(self.path / "node.json", _membership, remedy)
 
     def save_membership(self, membership: Membership) -> None:
-        """May be called from any thread."""
+        """Saves the membership. May be called from any thread."""
         with self._saving:
             replace_file(self.path / "node.json", [json.dumps(asdict(membership), indent=1).encode()])
 

@@ -34,9 +34,9 @@ class KeyStore:
 
     @classmethod
     def create(cls, state: StateDir, identity: Identity, lock: pb.ManagerLock | None = None) -> KeyStore:
-        """For a node that joins a swarm; a manager gets new keys. Raises FailedPrecondition.
+        """Returns the key store of a node that joins a swarm; a manager gets new keys.
 
-        Does not save the identity yet.
+        Raises FailedPrecondition. Does not save the identity yet.
         """
         if identity.role != pb.NODE_ROLE_MANAGER:
             return cls(state)
@@ -71,7 +71,7 @@ class KeyStore:
 
     @property
     def keys(self) -> ManagerKeys:
-        """Only for managers: raises AssertionError elsewhere."""
+        """The manager's keys. Raises AssertionError on a worker."""
         assert self._keys is not None, "only a manager has keys"
         return self._keys
 

@@ -75,7 +75,7 @@ class _Location:
         return TemplateError(f":{self._line()}: {reason}")
 
     def __str__(self) -> str:
-        """Line and column, as Go's errors say them."""
+        """Returns line and column, as Go's errors say them."""
         column = self.position - self.template.rfind("\n", 0, self.position) - 1
         return f":{self._line()}:{column}"
 
@@ -152,7 +152,11 @@ class Template:
             self._nodes = _parse(text, self._functions)
 
     def render(self, value: Any, functions: Functions | None = None, *, work_max: int = _WORK_MAX) -> str:
-        """Raises TemplateError for a field that `value` does not have. `functions` go before the others."""
+        """Evaluates the template for `value`.
+
+        Raises TemplateError for a field that it does not have. `functions` take precedence over the
+        template's own.
+        """
         called = {**self._functions, **(functions or {})}
         with _limited_nesting():
             return _run(self._nodes, _Scope(value, ChainMap({"$": value}), called, _Budget(work_max)))

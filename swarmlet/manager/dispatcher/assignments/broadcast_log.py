@@ -41,7 +41,7 @@ class BroadcastLog:
         """Messages made since the latest change."""
 
     def note(self, revision: int, key: str, *, gone: Iterable[bytes], new: Iterable[bytes]) -> None:
-        """Call when something has changed; `new` replaces `gone` in the digest. Revisions never fall."""
+        """Records a change of `key`; `new` replaces `gone` in the digest. Revisions never fall."""
         change = sum(map(_number, new)) - sum(map(_number, gone))
         self._digest = (self._digest + change) % (1 << 8 * _DIGEST_BYTES)
         self._changes.append((revision, key))
@@ -50,17 +50,17 @@ class BroadcastLog:
         self._made.clear()
 
     def everything(self, sent: Callable[[], Iterable[bytes]]) -> bytes:
-        """For a node that has nothing. `sent` is called only after changes."""
+        """Returns the message part for a node that has nothing. `sent` is called only after changes."""
         return self._once("everything", lambda: [*sent(), self._digest_part()])
 
     def kept_by(self, digest: bytes, keep: Callable[[], pb.Assignments]) -> bytes | None:
-        """The same for a node with this digest: what `keep` says. None: it must be sent everything."""
+        """Returns what `keep` makes if the node's digest is current; None if it must be sent everything."""
         if digest != self._digest_bytes():
             return None
         return self._once("kept", lambda: [part(keep()), self._digest_part()])
 
     def since(self, revision: int, *, takes_changes: bool = True) -> bytes | None:
-        """What is new since then; None when that is too long ago to be known.
+        """Returns the changes since `revision`; None when that is too long ago to be known.
 
         Without `takes_changes`, whatever has changed is told as if the node did not have it.
         """

@@ -49,7 +49,7 @@ class ClusterEndpointTable:
         return entry is not None and entry.networks is None
 
     def networks_of(self, service_id: str) -> Collection[str]:
-        """Nodes on one of these networks are told of the service. Empty if all nodes are told of it."""
+        """Returns the networks whose nodes are told of the service; empty if all nodes are."""
         entry = self._entries.get(service_id)
         return () if entry is None or entry.networks is None else entry.networks
 
@@ -78,9 +78,10 @@ class ClusterEndpointTable:
         )
 
     def deltas_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
-        """Changes since `revision` to services that all nodes are told of. None: too long ago.
+        """Returns the changes since `revision` to services that all nodes are told of.
 
-        `takes_changes` says whether the node understands ServiceEndpointsChange.
+        Returns None if that is too long ago. `takes_changes` says whether the node understands
+        ServiceEndpointsChange.
         """
         return self._for_all.since(revision, takes_changes=takes_changes)
 
@@ -118,7 +119,10 @@ class ClusterEndpointTable:
         return self._change(old, {**entry.endpoints, **dict.fromkeys(gone)})
 
     def _change(self, entry: _Entry, found: Mapping[str, pb.TaskEndpoint | None]) -> Collection[str] | None:
-        """Takes up endpoints of some tasks of an entry; None for a task that has none."""
+        """Updates the endpoints of some tasks of an entry; `found` has None for a task without one.
+
+        Returns the tasks that are no longer active, or None if nothing has changed.
+        """
         changed = {i: endpoint for i, endpoint in found.items() if entry.endpoints.get(i) != endpoint}
         if not changed:
             return None

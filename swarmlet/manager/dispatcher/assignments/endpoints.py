@@ -92,7 +92,7 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
 
 
 def _own_routes(task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:
-    """None if the task serves all of its service's routes at their target ports."""
+    """Returns the task's own routes; None if it serves all of its service's at their target ports."""
     own = task.endpoint.spec.routes
     return None if target_ports(routes) <= target_ports(own) else task_routes(own, routes)
 
@@ -146,12 +146,12 @@ def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
 
 
 def _on_overlays(task: pb.Task) -> list[pb.NetworkAttachment]:
-    """Addresses on a LAN concern no other node."""
+    """Returns the task's attachments with addresses that other nodes need: those on a LAN are left out."""
     return [a for a in task.networks_attachments if a.addresses and not networks.is_node_local(a.network)]
 
 
 def _hostname_of(view: Tables, task: pb.Task) -> str:
-    """As the task's node expands it; empty if the container's id is its hostname."""
+    """Returns the task's hostname as its node expands it; empty if that is the container's id."""
     text = task.spec.container_spec.hostname
     if "{{" not in text:
         return text

@@ -26,7 +26,10 @@ class ShownNetworks:
         """As it was stored, and what nodes are told of that."""
 
     def get(self, network_id: str) -> pb.Network | None:
-        """The same object until nodes have to be told anew; None if the network was removed."""
+        """Returns the network as nodes are told of it; None if it was removed.
+
+        It is the same object until nodes have to be told anew.
+        """
         stored = self._store.view.networks.get(network_id)
         if stored is None:
             self._shown.pop(network_id, None)
@@ -110,7 +113,7 @@ class NetworkAssignments:
         networks_changed: Iterable[str],
         services_changed: Iterable[str],
     ) -> list[bytes]:
-        """Like `send_all`, but only what these changes may have made different from what the agent has.
+        """Sends what these changes may have made different from what the agent has; compare `send_all`.
 
         `services_changed` are without those that all nodes are told of. Raises ResyncRequired.
         """
@@ -134,7 +137,7 @@ class NetworkAssignments:
         return [part for part in parts if part]
 
     def send_deltas(self) -> bytes:
-        """Changes that all nodes are told of, as a part of the message. Raises ResyncRequired."""
+        """Returns the changes that all nodes are told of, as a part of the message. Raises ResyncRequired."""
         delta = b""
         table, since = self._source.table, self._table_revision
         if since != table.revision:
@@ -223,7 +226,7 @@ class NetworkAssignments:
     def _send_services(
         self, assignments: pb.Assignments, service_ids: Iterable[str], since: int
     ) -> list[bytes]:
-        """For services that not all nodes are told of; the others are told separately."""
+        """Returns the message parts for services that only some nodes are told of."""
         parts = []
         table = self._source.table
         for service_id in service_ids:

@@ -39,15 +39,15 @@ class NodeAddresses:
         return list(self._sent)
 
     def everything(self) -> bytes:
-        """A part of a ManagerMessage, as `since`."""
+        """Returns the addresses of all nodes, as a part of a ManagerMessage."""
         return self._deltas.everything(self._sent.values)
 
     def kept_by(self, digest: bytes) -> bytes | None:
-        """As `ClusterEndpointTable.kept_by`."""
+        """Returns the message part for a node with this digest; None if it must be sent everything."""
         return self._deltas.kept_by(digest, lambda: pb.Assignments(keeps_nodes=True))
 
     def since(self, revision: int) -> bytes | None:
-        """None: too long ago; everything must be sent."""
+        """Returns the changes since `revision`; None if that is too long ago, and everything must be sent."""
         return self._deltas.since(revision)
 
     def _notify(self, node_id: str, _revision: int) -> bytes:

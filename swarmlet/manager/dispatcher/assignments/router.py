@@ -46,7 +46,7 @@ class RouterSecrets:
 
     @property
     def certificates(self) -> Mapping[str, pb.IssuedCertificate]:
-        """By fingerprint."""
+        """The issued certificates of all routes, by fingerprint."""
         if self._certificates is None:
             view = self._store.view
             found = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
@@ -54,7 +54,10 @@ class RouterSecrets:
         return self._certificates
 
     def passwords_for(self, node_id: str) -> Mapping[str, str]:
-        """As in RoutePasswords. Routers refuse the requests of a route whose secret is left out."""
+        """Returns the password hashes for the node's router, as in RoutePasswords.
+
+        Routers refuse the requests of a route whose secret is left out.
+        """
         if not _knows_options(self._store.view.nodes.get(node_id) or pb.Node()):
             return {}
         if self._passwords is None:

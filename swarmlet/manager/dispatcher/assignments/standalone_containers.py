@@ -33,13 +33,13 @@ def entry_ids(node: object) -> list[str]:
 
 
 def changed_entry_ids(old: object, new: object) -> list[str]:
-    """Those that a change of a node concerns: it may have hundreds."""
+    """Returns the ids of the entries that a change of a node affects: it may have hundreds of others."""
     before, after = _by_entry(old), _by_entry(new)
     return [entry_id for entry_id in before | after if before.get(entry_id) != after.get(entry_id)]
 
 
 def _by_entry(node: object) -> dict[str, tuple[pb.Guest, bool]]:
-    """Each with whether its IPv6 address is leased."""
+    """Returns the node's standalone containers by entry id, each with whether its IPv6 address is leased."""
     if not isinstance(node, pb.Node):
         return {}
     leased = {lease.address for lease in node.leases}

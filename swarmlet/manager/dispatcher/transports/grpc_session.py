@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 async def hold_session(
     dispatcher: Dispatcher, node_id: str, peer_address: str, incoming: AsyncIterator[pb.AgentMessage]
 ) -> AsyncGenerator[pb.ManagerMessage, None]:
-    """One agent's stream, until the agent goes, a newer session of the node comes, or leadership ends.
+    """Serves one agent's stream until the agent leaves, the node has a newer session, or leadership ends.
 
     Parameters and errors are those of `Dispatcher.open`.
     """

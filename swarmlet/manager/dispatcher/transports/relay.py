@@ -120,13 +120,13 @@ class Relay:
                     seen = await self._raft.leadership(seen)
 
     async def close(self) -> None:
-        """Call after the agents' connections have ended."""
+        """Closes the link to the leader. Call it after the agents' connections have ended."""
         await cancel(self._linking)
         if self._link is not None:
             self._link.abort()
 
     async def _current_link(self) -> _Link | None:
-        """As `_find_leader`."""
+        """Returns the open link to the leader, or else the result of one shared `_find_leader`."""
         if self._link is not None and self._link.is_open:
             return self._link
         if self._linking is None:
@@ -153,7 +153,10 @@ class Relay:
             self._linking = None
 
     async def _linked(self, leader: pb.RaftMember) -> _Link | None:
-        """None if the leader cannot be reached. Raises NotLeader if its version is too old for relays."""
+        """Opens a link to the leader; None if it cannot be reached.
+
+        Raises NotLeader if its version is too old for relays.
+        """
         link = _Link(leader.node_id, self.address)
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
@@ -185,7 +188,7 @@ class RelayedSession:
         self._is_full = False
 
     def receive(self, message: bytes) -> None:
-        """Takes a serialised AgentMessage. Raises DecodeError."""
+        """Passes a serialised AgentMessage on to the leader. Raises DecodeError."""
         report = self._link.report
         if message == HEARTBEAT:
             if not self._is_full:
@@ -205,7 +208,7 @@ class RelayedSession:
             self._link.report_soon(size_bytes=len(message))
 
     def send_pending(self) -> None:
-        """Call when the agent has read its earlier messages."""
+        """Tells the leader to send again, if the agent has read its earlier messages."""
         if self._is_full and not self._sink.is_full:
             self._is_full = False
             self._link.report.free.append(self._number)
@@ -219,7 +222,7 @@ class RelayedSession:
             self._link.report_soon()
 
     def close(self, error: SwarmletError | None = None) -> None:
-        """Only the first call counts."""
+        """Ends the session with `error`. Only the first call counts."""
         if not self.closed.is_set():
             self.error = error
             self.closed.set()
@@ -251,7 +254,7 @@ class _Link(Connection):
     def open(
         self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> RelayedSession:
-        """Raises NotLeader when the link was lost meanwhile."""
+        """Begins a relayed session. Raises NotLeader when the link was lost meanwhile."""
         if not self.is_open:
             raise NotLeader(self._address)
         number = next(self._numbers)
@@ -270,7 +273,10 @@ class _Link(Connection):
     # ---- to the leader
 
     def report_soon(self, seconds: float = COLLECT_SECONDS, *, size_bytes: int = 0) -> None:
-        """Call after each addition to `report`; `size_bytes` is the size of the message in it."""
+        """Schedules sending `report`.
+
+        Call after each addition to `report`; `size_bytes` is the size of the message in it.
+        """
         self._entries += 1
         self._bytes += size_bytes
         if self._entries >= REPORT_ENTRIES_MAX or self._bytes >= REPORT_BYTES_MAX:

@@ -157,7 +157,7 @@ class _Link(Connection):
     # ---- from the other manager
 
     def _take_heartbeats(self, report: pb.RelayReport) -> None:
-        """At once, so that no node counts as silent because this manager has much to compute."""
+        """Records the heartbeats at once, so that no node counts as silent because this manager is busy."""
         for relayed in self._named(report.heartbeats):
             relayed.heartbeat()
         if report.is_heartbeat:
@@ -195,7 +195,7 @@ class _Link(Connection):
     # ---- to the other manager
 
     def notify(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
-        """`head` is None if the message has no beginning of its own."""
+        """Queues a message for one session. `head` is None if the message has no beginning of its own."""
         if not self._orders:
             self._loop.call_soon(self._send)
         key = (tail, head is None, is_end)
@@ -285,12 +285,12 @@ class _Relayed:
             self.session.applied(version)
 
     def send_pending(self) -> None:
-        """Call when there is room again."""
+        """Schedules sending the session's pending messages. Call it when the agent can take more."""
         if self.session is not None:
             self._dispatcher.store.time_slicer.soon(self.session.send_pending)
 
     def close(self) -> None:
-        """Call when the agent has gone."""
+        """Ends the session of an agent that has disconnected."""
         if self.session is not None:
             self.session.close()
             return
@@ -300,7 +300,7 @@ class _Relayed:
             self.opening.cancel()
 
     def lose(self) -> None:
-        """Call when the other manager has gone, and the agent has to find another one."""
+        """Ends the session after the loss of its relay, and gives the agent time to find another manager."""
         if self.session is not None:
             self._dispatcher.expect_back(self.session)
         self.close()

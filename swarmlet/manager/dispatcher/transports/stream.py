@@ -50,7 +50,7 @@ class AgentStreams:
 
     @property
     def sessions(self) -> list[Session]:
-        """Those that this manager has as the leader."""
+        """The sessions that this manager has as the leader."""
         return [stream.session for stream in self._open if isinstance(stream.session, Session)]
 
     def end_of(self, is_removed: Callable[[Peer], bool]) -> None:
@@ -95,7 +95,7 @@ class _Stream(MessageConnection):
         self.serving.cancel()
 
     def end(self) -> None:
-        """Nothing: `_serve` sees that the session is closed."""
+        """Does nothing: `_serve` sees that the session is closed."""
 
     # ---- asyncio.Protocol
 
