@@ -8,7 +8,7 @@ from urllib.parse import urljoin
 import pytest
 import requests
 
-from tests.released import DIRECTORY, RELEASES
+from tests.released import RELEASES
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 
@@ -35,7 +35,7 @@ def test_backup_is_restored(daemons, release):
     node = daemons.ready("manager1")
 
     node.swarmlet(
-        "system", "restore", "--passphrase-file", str(DIRECTORY / "passphrase"), str(release / "swarm.backup")
+        "system", "restore", "--passphrase-file", str(release / "passphrase"), str(release / "swarm.backup")
     )
 
     assert_is_whole(node, release)
