@@ -64,7 +64,7 @@ class Site:
         }
         self._inventory.write_text(json.dumps({"all": {"children": groups, "vars": settings}}))
 
-    def play(self, name: str, *options: str) -> str:
+    def play(self, name: str, *options: str, status: int = 0) -> str:
         """Runs a playbook of ansible/, or one that is named by its whole path, with all that it could say of
         its tasks; returns what it wrote.
         """
@@ -75,7 +75,7 @@ class Site:
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-2000:]
+        assert done.returncode == status, done.stdout[-5000:] + done.stderr[-2000:]
         return done.stdout
 
     def swarmlet(self, node: str, *words: str) -> str:

@@ -1,4 +1,4 @@
-"""`node upgrade` of a swarm that was set up by hand with release 0.1, on machines with systemd."""
+"""`node upgrade` of swarms that earlier releases have set up, on machines with systemd."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.laptop import client_of
+from swarmlet.install.wheels import Wheel
+from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import why_not
+from tests.deploy.wheels import build_wheel
 from tests.engine.engine import root_file_system
 from tests.released import sources
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
-PREVIOUS = "753d5de"
+NODES = ("node1", "node2")
 IMAGE = "swarmlet.invalid/web:1"
 PACKAGES = [path for path in sys.path if Path(path).name == "site-packages"]
 BY_HAND = f"""
@@ -30,31 +32,61 @@ BY_HAND = f"""
     printf '#!/opt/swarmlet/bin/python\\nfrom swarmlet.__main__ import main\\nmain()\\n' >$program
     chmod +x $program; ln -s $program /usr/local/bin/
     cp packaging/systemd/swarmlet.service /etc/systemd/system/
-    rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf
     groupadd --system swarmlet; mkdir /run/swarmlet; systemctl daemon-reload; systemctl enable --now swarmlet
 """
 
 
-@pytest.fixture
-def client():
-    if reason := why_not("sshd", "ssh", "dockerd", "docker", "busybox", "git"):
-        pytest.skip(reason)
-    old = sources.archive(PREVIOUS, "swarmlet", "packaging")
-    with machines_in_memory() as machines, client_of(machines) as client:
-        client.boot("node1", "node2")
-        for name in ("node1", "node2"):
-            client.sh(name, BY_HAND, old)
-            client.sh(name, f"docker import - {IMAGE}", root_file_system())
-        yield client
-
-
-def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client):
-    manager, worker = (client.machines.address(name) for name in ("node1", "node2"))
+def by_hand_with_0_1(client, manager, worker):
+    """Returns the user who upgrades."""
+    for name in NODES:
+        client.sh(name, BY_HAND, sources.archive("753d5de", "swarmlet", "packaging"))
     client.swarmlet(f"context create prod root@{manager}")
     client.swarmlet("context use prod")
     client.swarmlet("swarm init --dispatcher-heartbeat 5s")
     token = client.swarmlet("swarm join-token -q worker").strip()
     client.swarmlet(f"-H ssh://root@{worker} swarm join --token {token} {manager}:2377")
+    return "root"
+
+
+def by_a_colleague_with_0_2(client, manager, worker):
+    """Returns the user who upgrades, and who cannot log in as the colleague did."""
+    source = client.directory / "source"
+    sources.extract("927326a", source)
+    wheel = build_wheel(client.directory, source)
+    current, client.program = client.program, client.install("old", Wheel(wheel.name, wheel.read_bytes()))
+    client.swarmlet(f"swarm init {SHARED_KERNEL} --dispatcher-heartbeat 5s root@{manager}")
+    client.swarmlet(f"node add {SHARED_KERNEL} root@{worker}")
+    assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'") == "0.2.0\n" * 2
+    client.program = current
+    for name in NODES:
+        client.add_user(name, "bob")
+        client.sh(name, "echo 'bob ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/bob; usermod -aG swarmlet bob")
+        client.sh(name, "rm /root/.ssh/authorized_keys")
+    client.disconnect()
+    client.swarmlet(f"context create bob bob@{manager}")
+    client.swarmlet("context use bob")
+    return "bob"
+
+
+@pytest.fixture
+def client():
+    if reason := why_not("sshd", "ssh", "sudo", "dockerd", "docker", "busybox", "git"):
+        pytest.skip(reason)
+    with machines_in_memory() as machines, client_of(machines) as client:
+        client.boot(*NODES)
+        for name in NODES:
+            client.sh(name, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf")
+        yield client
+
+
+@pytest.mark.parametrize("set_up", [by_hand_with_0_1, by_a_colleague_with_0_2])
+def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client, set_up):
+    manager, worker = map(client.machines.address, NODES)
+    user = set_up(client, manager, worker)
+    for name in NODES:
+        client.sh(name, f"docker import - {IMAGE}", root_file_system())
+    specs = "node inspect --format '{{json .Spec}}' node1 node2"
+    before = client.swarmlet(specs)
     flags = "--name web --replicas 2 -p 8080:80 --no-resolve-image --stop-grace-period 1s --wait-timeout 5m"
     client.swarmlet(f"service create -q {flags} {IMAGE} busybox httpd -f -p 80 -h /etc")
     is_done, failures = threading.Event(), []
@@ -71,7 +103,7 @@ def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client):
         try:
             with client.start("node upgrade") as interrupted:
                 lines = []
-                while f"root@{worker}: started the daemon\n" not in lines:
+                while f"{user}@{worker}: started the daemon\n" not in lines:
                     lines.append(interrupted.stdout.readline())
                     assert lines[-1], lines
                 interrupted.send_signal(signal.SIGINT)
@@ -79,12 +111,11 @@ def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client):
         finally:
             is_done.set()
 
-    assert f"root@{worker}: draining\n" in lines
-    assert f"root@{manager}: not draining, as no other node runs web" in output
+    assert f"{user}@{worker}: draining\n" in lines
+    assert f"{user}@{manager}: not draining, as no other node runs web" in output
     version = client.swarmlet("--version").split()[-1]
     assert output.index(f"node2 runs Swarmlet {version}") < output.index(f"node1 runs Swarmlet {version}")
-    shown = "node inspect --format '{{.Spec.Availability}} {{len .Spec.Labels}}' node1 node2"
-    assert client.swarmlet(shown) == "active 0\n" * 2
+    assert client.swarmlet(specs) == before
     assert "2/2" in client.swarmlet("service ls")
     assert "Nothing to upgrade" in client.swarmlet("node upgrade")
     heartbeat = "docker -H unix:///run/swarmlet/docker.sock info -f '{{.Swarm.Cluster.Spec.Dispatcher}}'"

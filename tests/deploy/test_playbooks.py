@@ -7,6 +7,7 @@ For many minutes, and so on demand: `python -m pytest -m deploy tests/deploy`, a
 from __future__ import annotations
 
 import re
+import shutil
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ import pytest
 from swarmlet import __version__
 from tests.deploy.site import Site, bare_site, changes, until
 from tests.deploy.wheels import build_wheel
+from tests.released import sources
 
 MANAGERS, WORKERS = ("node1", "node2", "node3"), ("node4",)
 NODES = (*MANAGERS, *WORKERS)
@@ -131,6 +133,26 @@ def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running
         rf"releases/{re.escape(__version__)}-[0-9a-f]{{8}}", releases.pop()
     )
     assert site.nodes("node1") == WHOLE
+
+
+def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majority(site: Site) -> None:
+    older = site.machines.directory / "older"
+    older.mkdir()
+    sources.extract("927326a", older / "source")
+    shutil.copy(build_wheel(older, older / "source"), site.machines.directory / "wheels")
+    before = site.machines.run("node2", "readlink", "/opt/swarmlet/current")
+    to_0_2 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.2.0")
+
+    downgrade = site.play(*to_0_2, status=2)
+    site.machines.power_off(["node3"])
+    until(lambda: "node3 Down Active manager" in site.nodes("node1"), "node3 is down")
+    settings = "swarmlet_allow_downgrade=true swarmlet_patience_seconds=1"
+    without_majority = site.play(*to_0_2, "--extra-vars", settings, status=2)
+    site.machines.boot("node3")
+
+    assert "node2 has the newer version" in downgrade and "node3 is not Ready" in without_majority
+    assert site.machines.run("node2", "readlink", "/opt/swarmlet/current") == before
+    until(lambda: site.nodes("node1") == WHOLE, "node3 is back")
 
 
 def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:

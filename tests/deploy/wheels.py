@@ -12,13 +12,13 @@ from swarmlet.install import wheels
 _CHECKOUT = Path(__file__).parents[2]
 
 
-def build_wheel(directory: Path) -> Path:
+def build_wheel(directory: Path, checkout: Path = _CHECKOUT) -> Path:
     """Builds the checkout's wheel into `wheels` of this directory."""
     settings = directory / "build.cfg"
     settings.write_text(f"[build]\nbuild_base = {directory / 'build'}\n[egg_info]\negg_base = {directory}\n")
     pip = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-index", "--no-build-isolation"]
     subprocess.run(
-        [*pip, "--wheel-dir", directory / "wheels", _CHECKOUT],
+        [*pip, "--wheel-dir", directory / "wheels", checkout],
         env={**os.environ, "DIST_EXTRA_CONFIG": str(settings)},
         check=True,
     )
