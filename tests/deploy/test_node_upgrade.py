@@ -59,9 +59,8 @@ def by_a_colleague_with_0_2(client, manager, worker):
     assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'") == "0.2.0\n" * 2
     client.program = current
     for name in NODES:
-        client.add_user(name, "bob")
-        client.sh(name, "echo 'bob ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/bob; usermod -aG swarmlet bob")
-        client.sh(name, "rm /root/.ssh/authorized_keys")
+        # With root's id, so that the machines need no sudo.
+        client.sh(name, "useradd -m -p '*' -o -u 0 bob; mv /root/.ssh ~bob")
     client.disconnect()
     client.swarmlet(f"context create bob bob@{manager}")
     client.swarmlet("context use bob")
@@ -70,7 +69,7 @@ def by_a_colleague_with_0_2(client, manager, worker):
 
 @pytest.fixture
 def client():
-    if reason := why_not("sshd", "ssh", "sudo", "dockerd", "docker", "busybox", "git"):
+    if reason := why_not("sshd", "ssh", "dockerd", "docker", "busybox", "git"):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         client.boot(*NODES)

@@ -95,7 +95,7 @@ def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
         # The shutdown may close the connection before the answer.
         with contextlib.suppress(SshFailed):
             host.reboot(boot)
-    host.say("rebooting")
+    host.say("finishing the reboot that was interrupted" if _old_boot(node) else "rebooting")
     with host.step("wait until the host is back"):
         restart.wait_until(lambda: "it has not shut down" if host.boot_id() == boot else "")
 
