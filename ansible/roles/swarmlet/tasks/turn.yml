@@ -29,16 +29,6 @@
 - name: Plan once for all hosts
   run_once: true
   block:
-    - name: Pack the code of node upgrade
-      ansible.builtin.command:
-        argv: ["{{ ansible_playbook_python }}", "{{ role_path }}/files/pack_steps.py", "{{ swarmlet_steps }}"]
-      delegate_to: localhost
-      become: false
-      vars:
-        ansible_python_interpreter: "{{ ansible_playbook_python }}"
-      changed_when: false
-      check_mode: false
-
     - name: Refuse a downgrade, and put the nodes in order
       ansible.builtin.import_tasks: step.yml
       vars:

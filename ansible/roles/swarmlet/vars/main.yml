@@ -27,9 +27,6 @@ swarmlet_peers: >-
   {{ (swarmlet_nodes | map('extract', hostvars) | map(attribute='swarmlet_address') | list
       + (swarmlet_data_paths or '').split()) | unique | list }}
 
-# On this machine, in a directory that Ansible removes when it ends.
-swarmlet_steps: "{{ lookup('ansible.builtin.config', 'DEFAULT_LOCAL_TMP') }}/swarmlet-steps.pyz"
-
 # Who is asked of this node while its own daemon may be away.
 swarmlet_witness: "{{ groups['managers'] | difference([inventory_hostname]) | first | default(inventory_hostname) }}"
 

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import subprocess
 import sys
 
@@ -120,8 +121,8 @@ def test_the_playbook_takes_up_an_interrupted_node_that_has_the_release(hosts, s
 
 
 def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
-    program = tmp_path / "steps.pyz"
-    subprocess.run([sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py", program], check=True)
+    pack = [sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py"]
+    program = subprocess.check_output(pack, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True)
     script = (
         "import sys; sys.path.insert(0, sys.argv[1]); before = set(sys.modules);"
         "import swarmlet.cli.provision.playbook as found, swarmlet.cli.client; print(found.__file__);"
@@ -130,7 +131,7 @@ def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
 
     path, names = subprocess.check_output([sys.executable, "-c", script, program], text=True).splitlines()
 
-    assert path.startswith(str(program))
+    assert path.startswith(program)
     assert {name for name in names.split() if name[0] != "_"} <= {"click", "google", "swarmlet"}
 
 
