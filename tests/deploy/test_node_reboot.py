@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 
 import pytest
 
@@ -32,6 +33,7 @@ def reboot_all(client, load, failures_by_turn, kill_at_reboot=0):
             output += line
             if done := re.fullmatch(r"(\w+) was rebooted.\n", line):
                 failures_by_turn[done[1]] = [load.failures.pop(0) for _ in range(len(load.failures))]
+                print(Counter(each[0] for each in failures_by_turn[done[1]]), flush=True)  # noqa: T201
             if kill_at_reboot and output.count(": rebooting\n") == kill_at_reboot:
                 command.kill()
     assert kill_at_reboot or command.returncode == 0, output
@@ -50,7 +52,6 @@ def test_all_hosts_reboot_once_despite_an_interruption_and_the_others_serve_mean
         with client.machines.rebooting() as rebooted, site.load(*NODES) as load:
             first = reboot_all(client, load, failures_by_turn, kill_at_reboot=2)
             second = reboot_all(client, load, failures_by_turn)
-        print(failures_by_turn)  # noqa: T201
 
         assert first.startswith(f"Pinned to {home}, and stopped until it is back: shop_db\n")
         assert f"{site.host(rebooted[0])}: was rebooted by the run that was interrupted" in second
