@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
-from swarmlet.install import host
+from swarmlet.install import host, requirements
 from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
 from swarmlet.runtime.docker.api.connection import EngineUnusable
 from swarmlet.runtime.docker.support import examine
@@ -72,7 +72,7 @@ def check_kernel() -> list[str]:
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):
-        raise FailedPrecondition(f"Linux 5.3 or newer is required; this kernel is {release}") from None
+        raise FailedPrecondition(requirements.OLD_KERNEL.format(release=release)) from None
     warnings = []
     # Without that directory, nothing tells which parts are built in.
     if Path("/lib/modules", release).is_dir():
@@ -107,6 +107,11 @@ def check_engine(flags: DaemonFlags, url: str) -> Engine:
     engine = Engine(
         info, [unsupported] if unsupported else [], "nftables" in (backend, _configured_backend())
     )
+    if str(info.get("DockerRootDir")).startswith("/var/snap/"):
+        # A node that runs with it must still be able to upgrade.
+        if flags.runtime != "docker" and not (flags.state_dir / "node.json").exists():
+            raise FailedPrecondition(requirements.SNAP_ENGINE)
+        engine.warnings.append(requirements.SNAP_ENGINE)
     if engine.needs_forwarding:
         engine.warnings.append(
             "with its firewall backend nftables, the engine needs IP forwarding turned on at boot, and does "

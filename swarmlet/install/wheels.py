@@ -12,12 +12,16 @@ import io
 import re
 import subprocess
 import sys
+import tempfile
 import tomllib
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from swarmlet import version
 from swarmlet.api.errors import FailedPrecondition
@@ -61,6 +65,48 @@ def required() -> list[metadata.Distribution]:
     return list(_required(dependencies(), set()))
 
 
+def tested_versions(python_version: str, machine: str) -> dict[str, str]:
+    """The packages that a Linux host needs, by name, in the versions that the tests ran with."""
+    host = {
+        "os_name": "posix",
+        "sys_platform": "linux",
+        "platform_system": "Linux",
+        "platform_machine": machine,
+        "python_full_version": python_version,
+        "python_version": python_version.rpartition(".")[0],
+    }
+    lines = (_PACKAGE / "install/files/requirements.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    needed = [pin for pin in pins if pin.marker is None or pin.marker.evaluate(host)]
+    return {pin.name: str(pin.specifier).removeprefix("==") for pin in needed}
+
+
+def installed_versions() -> dict[str, str]:
+    """Like `tested_versions`, for this installation."""
+    return {canonicalize_name(each.name): each.version for each in required()}
+
+
+def copyable(versions: Mapping[str, str], host_tags: Collection[str]) -> dict[str, metadata.Distribution]:
+    """Those of the packages that are installed here in that version, and fit the host."""
+    installed: dict[str, metadata.Distribution] = {canonicalize_name(each.name): each for each in required()}
+    return {
+        name: each
+        for name, each in installed.items()
+        if versions.get(name) == each.version and fitting_tag(each, host_tags)
+    }
+
+
+def collect(versions: Mapping[str, str], host_tags: Sequence[str]) -> list[Wheel]:
+    """Wheels of all of the packages: copied if possible, else from this user's index.
+
+    `host_tags` are in pip's order, the most specific first. Raises FailedPrecondition or OSError.
+    """
+    copied = copyable(versions, host_tags)
+    others = [f"{name}=={number}" for name, number in versions.items() if name not in copied]
+    downloaded = _download(others, host_tags) if others else []
+    return [*downloaded, *(repack(each, fitting_tag(each, host_tags)) for each in copied.values())]
+
+
 def tags_of(installed: metadata.Distribution) -> list[str]:
     """The systems that it runs on; none if that is not known."""
     if _without_wheel(installed):
@@ -87,21 +133,18 @@ def repack(installed: metadata.Distribution, tag: str) -> Wheel:
     return Wheel(f"{stem}-{tag}.whl", _zipped(kept))
 
 
-def download(packages: Sequence[metadata.Distribution], host_tags: Sequence[str], into: Path) -> list[Wheel]:
-    """The same versions for another Python or processor, from this user's index. Raises FailedPrecondition.
-
-    `host_tags` are in pip's order, the most specific first.
-    """
+def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
     python, abi, _ = host_tags[0].split("-")
     platforms = dict.fromkeys(tag.split("-")[2] for tag in host_tags)
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
-    command += ["--only-binary=:all:", f"--dest={into}", f"--python-version={python[2:]}", f"--abi={abi}"]
+    command += ["--only-binary=:all:", f"--python-version={python[2:]}", f"--abi={abi}"]
     command += [f"--platform={platform}" for platform in platforms]
-    command += [f"{each.name}=={each.version}" for each in packages]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise FailedPrecondition((done.stderr.strip() or "pip has failed").splitlines()[-1])
-    return [Wheel(path.name, path.read_bytes()) for path in into.glob("*.whl")]
+    with tempfile.TemporaryDirectory() as directory:
+        command += [f"--dest={directory}", *pins]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise FailedPrecondition((done.stderr.strip() or "pip has failed").splitlines()[-1])
+        return [Wheel(path.name, path.read_bytes()) for path in Path(directory).glob("*.whl")]
 
 
 def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.Distribution]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import functools
 import hashlib
 import io
+import re
 import shlex
 import tarfile
-import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import resources
-from pathlib import Path
 from typing import NamedTuple
 
 import click
@@ -21,12 +21,15 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.remote import session
 from swarmlet.cli.remote.ssh import Destination
-from swarmlet.install import wheels
+from swarmlet.install import requirements, wheels
 
 RUN_AGAIN = "Run the command again when that is fixed: it continues where it stopped."
 
 _RELEASES = "/opt/swarmlet/releases"
 _REPORT = "swarmlet:"
+_APT_TIMEOUT_SECONDS = 600.0
+"""A new server may first install all of its updates."""
+_APT_POLL_SECONDS = 2.0
 _LOGIN = "sh -c 'echo; echo $(id -u) $(id -un) $SSH_CONNECTION'"
 
 
@@ -113,15 +116,23 @@ class Host:
             facts = self._facts = self._run("check")
             if facts.get("system") != "Linux":
                 raise Refused(f"nodes run Linux, and this is {facts.get('system')}")
-            if not facts.get("venv") and not facts.get("apt"):
-                raise CliError("it has no Python 3.11 or newer with venv: install one")
             node = Membership(*(facts.get("node") or "unknown").split(",")[:3])
             if node.state != "inactive" and (node.state != "unknown" or "member" in facts):
                 self.membership = node
 
     def check_new(self) -> None:
         """For a host that is to become a node. Raises StepFailed."""
+        self.check_python()
         with self.step("check the host"):
+            kernel = self._facts["kernel"]
+            if tuple(map(int, re.findall(r"\d+", kernel)[:2])) < (5, 3):
+                raise Refused(requirements.OLD_KERNEL.format(release=kernel))
+            if "snap" in self._facts:
+                raise Refused(requirements.SNAP_ENGINE)
+            if "podman" in self._facts:
+                raise Refused(
+                    'its "docker" is Podman, which is not supported: remove the package podman-docker'
+                )
             if self._facts.get("docker_swarm", "") not in ("", "inactive"):
                 raise CliError(
                     "its engine is part of a Docker swarm: move it with --leave-docker-swarm, or "
@@ -130,17 +141,29 @@ class Host:
             if not self._facts.get("engine") and not self._facts.get("apt"):
                 raise CliError("it has no Docker Engine, and no apt to install one with: install it")
 
+    def check_python(self) -> None:
+        """Raises StepFailed unless the checked host has a Python for Swarmlet, or apt can install one."""
+        with self.step("check the host"):
+            if "old_python" in self._facts:
+                raise Refused(
+                    f"the Python of {self._facts['distribution'] or 'its system'} is older than 3.11. "
+                    "Use Debian 12, Ubuntu 24.04 or newer, or install a newer Python beside it. On Ubuntu: "
+                    '"add-apt-repository ppa:deadsnakes/ppa && apt-get install python3.12-venv"'
+                )
+            if not self._facts.get("venv") and not self._facts.get("apt"):
+                raise CliError("it has no Python 3.11 or newer with venv: install one")
+
     def install(self, *, kernel_settings: bool) -> None:
         """Everything up to a running daemon that the user may use. Raises StepFailed."""
         if not self._facts.get("engine"):
             self.say("installing the Docker Engine")
             with self.step("install the Docker Engine"):
-                self._run("packages", "docker.io")
+                self._install_package("docker.io")
         # Overlay networks need it, and an engine brings only iptables.
         if not self._facts.get("nftables") and self._facts.get("apt"):
             self.say("installing nftables")
             with self.step("install nftables"):
-                self._run("packages", "nftables")
+                self._install_package("nftables")
         with self.step("start the Docker Engine"):
             if "changed" in self._run("start_engine"):
                 self.say("started the Docker Engine")
@@ -150,16 +173,17 @@ class Host:
 
     def copy_release(self) -> None:
         """Puts this version beside the one that runs. Raises StepFailed."""
-        if not self._facts.get("venv") and self._facts.get("apt"):
+        self.check_python()
+        if not self._facts.get("venv"):
             self.say("installing Python")
             with self.step("install Python"):
-                self._run("packages", f"{self._facts.get('python') or 'python3'}-venv")
+                self._install_package(f"{self._facts.get('python') or 'python3'}-venv")
         with self.step("install Swarmlet"):
             prepared = self._run("prepare", _release().name)
             if "complete" not in prepared:
                 self.say(f"installing Swarmlet {version.current()}")
                 self._upload([_release().wheel])
-                self._unpack(prepared["tags"].split())
+                self._unpack(prepared)
 
     def activate(self, *, kernel_settings: bool = True) -> None:
         """Runs `system install` of this version. Raises StepFailed."""
@@ -194,37 +218,57 @@ class Host:
         """Begins an orderly reboot, unless that boot is over or about to end. Raises CliError."""
         self._run("end_boot", boot_id)
 
-    def _unpack(self, tags: Sequence[str]) -> None:
-        """Takes the dependencies from this computer if they all fit the host, else from the host's index.
+    def _install_package(self, name: str) -> None:
+        """Waits while another process holds a lock of apt or dpkg, as after a server's first boot."""
+        deadline, is_announced = time.monotonic() + _APT_TIMEOUT_SECONDS, False
+        while lock := self._run("packages", name).get("locked"):
+            if time.monotonic() > deadline:
+                raise CliError(f"apt is still locked after {_APT_TIMEOUT_SECONDS:.0f} s: {lock}")
+            if not is_announced:
+                is_announced = True
+                self.say(f"waiting for apt's lock {lock}")
+            time.sleep(_APT_POLL_SECONDS)
 
-        Each way is the other's fallback: a host may have no index, and this computer no pip.
-        """
-        fitting = {each: wheels.fitting_tag(each, set(tags)) for each in wheels.required()}
-        unpack = functools.partial(self._run, "unpack", _release().name, _release().wheel.name)
-
-        def from_here() -> None:
-            copied = [wheels.repack(each, tag) for each, tag in fitting.items() if tag]
-            if others := [each for each, tag in fitting.items() if not tag]:
-                with tempfile.TemporaryDirectory() as directory:
-                    copied += wheels.download(others, tags, Path(directory))
-            self._upload(copied)
-            unpack("--no-index")
-
-        ways: list[tuple[str, Callable[[], object]]]
-        ways = [("on the host", unpack), ("on this computer", from_here)]
-        failures = []
-        for where, way in reversed(ways) if all(fitting.values()) else ways:
-            try:
-                way()
-                return
-            except session.SshFailed:
-                raise
-            except (CliError, SwarmletError, OSError) as error:
-                failures.append(f"With the packages {where}: {error}")
+    def _unpack(self, prepared: Mapping[str, str]) -> None:
+        """Installs the tested versions of the dependencies; if no index has them, this computer's."""
+        tags = prepared["tags"].split()
+        tested = wheels.tested_versions(prepared["python_version"], prepared["machine"])
+        if not (failures := self._try_versions(tested, tags)):
+            return
+        own = wheels.installed_versions()
+        untested = [f"{name} {number}" for name, number in own.items() if tested.get(name) != number]
+        if untested and not self._try_versions(own, tags):
+            self.say(
+                "WARNING: the tested versions of the dependencies are not available, so it has this "
+                f"computer's: {', '.join(untested)}"
+            )
+            return
         advice = "Give the host's pip a package index that it can reach, in /etc/pip.conf"
         raise CliError("\n".join(["its dependencies cannot be installed.", *failures, advice]))
 
-    def _upload(self, files: Iterable[wheels.Wheel]) -> None:
+    def _try_versions(self, versions: Mapping[str, str], tags: Sequence[str]) -> list[str]:
+        """Installs the release with these dependencies. Returns the failures, or nothing after a success.
+
+        They come from this computer if it has them all, else from the host's index. Each source is the
+        other's fallback: a host may have no index, and this computer no pip.
+        """
+        pins = "".join(f"{name}=={number}\n" for name, number in versions.items())
+        self._upload([("constraints.txt", pins.encode())])
+        has_all = len(wheels.copyable(versions, tags)) == len(versions)
+        failures = []
+        for is_sent in (has_all, not has_all):
+            try:
+                if is_sent:
+                    self._upload(wheels.collect(versions, tags))
+                self._run("unpack", _release().name, _release().wheel.name, *["--no-index"] * is_sent)
+                return []
+            except session.SshFailed:
+                raise
+            except (CliError, SwarmletError, OSError) as error:
+                failures.append(f"With the packages on {'this computer' if is_sent else 'the host'}: {error}")
+        return failures
+
+    def _upload(self, files: Iterable[tuple[str, bytes]]) -> None:
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w") as tar:
             for name, content in files:

@@ -32,7 +32,7 @@ lock() {
 }
 
 python() {
-  for each in python3 python3.14 python3.13 python3.12 python3.11; do
+  for each in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do
     if "$each" -c "import sys; $1; sys.exit(sys.version_info < (3, 11))" 2>/dev/null; then
       echo "$each"
       return
@@ -44,8 +44,21 @@ needs_engine() {
   ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' /etc/default/swarmlet
 }
 
+# Whether the distribution's own python3, installed or not, is older than 3.11.
+has_old_python() {
+  has python3 && return
+  # shellcheck source=/dev/null
+  case "$(. /etc/os-release && echo "$ID ${VERSION_ID:-}")" in
+    "debian 10" | "debian 11" | "ubuntu 20."* | "ubuntu 22."*) return 0 ;;
+    *) return 1 ;;
+  esac
+}
+
 check() {
   report system "$(uname -s)"
+  report kernel "$(uname -r)"
+  # shellcheck source=/dev/null
+  report distribution "$(. /etc/os-release && echo "$PRETTY_NAME")"
   report hostname "$(uname -n)"
   report addresses "$(hostname -I 2>/dev/null)"
   report python "$(python pass)"
@@ -53,6 +66,11 @@ check() {
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
   if has nft || ! needs_engine; then report nftables yes; fi
   if has apt-get; then report apt yes; fi
+  if [ -z "$(python pass)" ] && has_old_python; then report old_python yes; fi
+  if needs_engine && ! has dockerd; then
+    if [ -e /snap/bin/docker ]; then report snap yes; fi
+    if docker --version 2>/dev/null | grep -qi podman; then report podman yes; fi
+  fi
   if [ -e /etc/systemd/system/swarmlet.service ] || [ -e /etc/init.d/swarmlet ]; then
     [ -e /etc/sysctl.d/60-swarmlet.conf ] || report without_kernel_settings yes
   fi
@@ -66,11 +84,19 @@ check() {
   fi
 }
 
+# PACKAGE...: installs them, or reports the lock of apt or dpkg that another process holds.
+# The caller waits: DPkg::Lock::Timeout covers neither the lists' lock nor that of the downloads.
 packages() {
   export DEBIAN_FRONTEND=noninteractive
-  set -- apt-get install -y --no-remove -o DPkg::Lock::Timeout=300 "$@"
+  set -- apt-get install -y --no-remove "$@"
   # A new host has no lists of packages, and an old one's name files that are gone.
-  quietly "$@" 2>/dev/null || { quietly apt-get update && quietly "$@"; }
+  errors=$(quietly "$@" 2>&1) && return
+  if ! echo "$errors" | grep -q 'Could not get lock'; then
+    errors=$({ quietly apt-get update && quietly "$@"; } 2>&1) && return
+  fi
+  held=$(echo "$errors" | sed -n 's/.*Could not get lock //p' | head -n 1)
+  [ -n "$held" ] || fail "$errors"
+  report locked "$held"
 }
 
 start_engine() {
@@ -102,15 +128,18 @@ prepare() {
   mkdir "$release/wheels"
   tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
   report tags "$(echo "$tags" | tr '\n' ' ')"
+  report python_version "$("$interpreter" -c 'import platform; print(platform.python_version())')"
+  report machine "$(uname -m)"
 }
 
-# RELEASE WHEEL [FLAG...]: installs it with what it needs.
+# RELEASE WHEEL [FLAG...]: installs it with what it needs, in the versions of `constraints.txt`.
 unpack() {
   lock
   release=$base/releases/$1 wheel=$2
   shift 2
   quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
-    --only-binary=grpcio,cryptography --retries 2 --find-links "$release/wheels" "$@" "$release/wheels/$wheel"
+    --only-binary=grpcio,cryptography --retries 2 --constraint "$release/wheels/constraints.txt" \
+    --find-links "$release/wheels" "$@" "$release/wheels/$wheel"
   rm -r "$release/wheels"
   # Before the mark: after a power failure it must not stand for files that are empty.
   sync -f "$release"

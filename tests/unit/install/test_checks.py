@@ -42,6 +42,17 @@ def test_an_unsupported_engine_is_refused_by_name_unless_it_is_asked_for(engine,
     assert name in describe_choice(asyncio.run(decide(replace(config, runtime="docker"))))
 
 
+def test_the_snaps_engine_is_refused_unless_the_host_is_a_node_already(engine, tmp_path):
+    engine.info["DockerRootDir"] = "/var/snap/docker/common/var-lib-docker"
+    flags = replace(FLAGS, state_dir=tmp_path)
+
+    with pytest.raises(FailedPrecondition, match="snap remove docker"):
+        checks.check_engine(flags, engine.url)
+
+    (tmp_path / "node.json").touch()
+    assert "snap remove docker" in checks.check_engine(flags, engine.url).warnings[0]
+
+
 def test_podman_is_known_by_its_version_too(engine):
     engine.answers["GET /version"] = lambda request: request.say(200, PODMAN)
 

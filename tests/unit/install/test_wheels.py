@@ -36,3 +36,16 @@ def test_what_was_compiled_here_without_a_wheel_is_not_copied(tmp_path):
     installed = installed_by_setup_py(tmp_path, "__init__.py", "fast.so")
 
     assert wheels.fitting_tag(installed, {"py3-none-any"}) == ""
+
+
+def test_a_host_gets_the_tested_versions_for_its_own_python():
+    old, new = (wheels.tested_versions(python, "aarch64") for python in ("3.11.2", "3.13.5"))
+
+    assert old.keys() == new.keys() and "pywin32" not in new
+    assert old["soupsieve"] != new["soupsieve"]
+
+
+def test_a_package_is_copied_only_in_the_version_that_the_host_is_to_get():
+    versions = {"click": metadata.version("click"), "rich": "0.1"}
+
+    assert list(wheels.copyable(versions, {"py3-none-any"})) == ["click"]

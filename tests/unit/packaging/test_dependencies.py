@@ -1,10 +1,13 @@
 """A package that we import is declared, not only installed for another one; and the lock file fits."""
 
 import ast
+import subprocess
+import sys
 import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -12,6 +15,9 @@ ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 RUNNING = [Requirement(text) for text in PROJECT["dependencies"]]
 DEVELOPING = [*RUNNING, *map(Requirement, PROJECT["optional-dependencies"]["dev"])]
+FOR_HOSTS = "swarmlet/install/files/requirements.txt"
+LINUX = {"sys_platform": "linux", "platform_machine": "x86_64"}
+INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
 
 
 def imported_by(*directories):
@@ -34,15 +40,44 @@ def test_every_imported_package_is_declared():
         } == set()
 
 
-def test_lock_file_has_an_allowed_version_of_every_dependency():
-    lines = (ROOT / "requirements.lock").read_text().splitlines()
-    locked = [Requirement(line) for line in lines if not line.startswith("#")]
+def pins_in(name, environment):
+    pins = [Requirement(line) for line in (ROOT / name).read_text().splitlines() if not line.startswith("#")]
+    return {each.name: next(iter(each.specifier)).version for each in on(environment, pins)}
 
-    for desired in DEVELOPING:
-        versions = [
-            spec.version
-            for each in locked
-            if each.name == canonicalize_name(desired.name)
-            for spec in each.specifier
-        ]
-        assert versions and all(version in desired.specifier for version in versions), desired
+
+def on(environment, requirements):
+    return [each for each in requirements if each.marker is None or each.marker.evaluate(environment)]
+
+
+@pytest.mark.parametrize("environment", [LINUX, INTEL_MAC])
+def test_lock_files_have_the_same_allowed_version_of_every_dependency(environment):
+    locked, for_hosts = pins_in("requirements.lock", environment), pins_in(FOR_HOSTS, environment)
+
+    for pins, declared in ((locked, DEVELOPING), (for_hosts, RUNNING)):
+        for desired in on(environment, declared):
+            assert pins[canonicalize_name(desired.name)] in desired.specifier, desired
+    assert for_hosts.items() <= locked.items(), f"renew {FOR_HOSTS} with the command in its first lines"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+def test_an_intel_mac_compiles_nothing(python, tmp_path):
+    # pip evaluates markers for this machine. PySyncObj has no wheel, but is plain Python.
+    needed = [f"{each.name}{each.specifier}" for each in on(INTEL_MAC, RUNNING) if each.name != "pysyncobj"]
+    pip = [sys.executable, "-m", "pip", "download", "-q", f"--dest={tmp_path}", f"--python-version={python}"]
+
+    subprocess.run([*pip, "--platform=macosx_12_0_x86_64", "--only-binary=:all:", *needed], check=True)
+    # An ordinary installation takes the newest version, also if that has no wheel for the platform.
+    for_linux = tmp_path / "linux"
+    compiled = {path.name.split("-")[0]: path.name.split("-")[1] for path in tmp_path.glob("*macosx*")}
+    ranges = [each for each in needed if Requirement(each).name in compiled]
+    newest = [
+        *pip,
+        f"--dest={for_linux}",
+        "--platform=manylinux_2_28_x86_64",
+        "--platform=manylinux2014_x86_64",
+    ]
+    subprocess.run([*newest, "--only-binary=:all:", "--no-deps", *(ranges + list(compiled))], check=True)
+
+    assert dict(path.name.split("-")[:2] for path in for_linux.iterdir()) == compiled
