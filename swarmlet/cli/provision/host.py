@@ -8,6 +8,7 @@ import io
 import re
 import shlex
 import tarfile
+import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -30,6 +31,8 @@ _REPORT = "swarmlet:"
 _APT_TIMEOUT_SECONDS = 600.0
 """A new server may first install all of its updates."""
 _APT_POLL_SECONDS = 2.0
+_LOCK = threading.Lock()
+"""Hosts are installed in parallel, and their wheels are made only once."""
 _LOGIN = "sh -c 'echo; echo $(id -u) $(id -un) $SSH_CONNECTION'"
 
 
@@ -259,7 +262,9 @@ class Host:
         for is_sent in (has_all, not has_all):
             try:
                 if is_sent:
-                    self._upload(wheels.collect(versions, tags))
+                    with _LOCK:
+                        collected = _dependencies(tuple(versions.items()), tuple(tags))
+                    self._upload(collected)
                 self._run("unpack", _release().name, _release().wheel.name, *["--no-index"] * is_sent)
                 return []
             except session.SshFailed:
@@ -309,7 +314,17 @@ class _Release(NamedTuple):
     wheel: wheels.Wheel
 
 
-@functools.cache
 def _release() -> _Release:
+    with _LOCK:
+        return _build_release()
+
+
+@functools.cache
+def _build_release() -> _Release:
     wheel = wheels.own_wheel()
     return _Release(f"{version.current()}-{hashlib.sha256(wheel.content).hexdigest()[:8]}", wheel)
+
+
+@functools.cache
+def _dependencies(versions: tuple[tuple[str, str], ...], tags: tuple[str, ...]) -> list[wheels.Wheel]:
+    return wheels.collect(dict(versions), tags)
