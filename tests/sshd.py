@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -58,14 +59,19 @@ class Laptop:
 
 
 @contextmanager
-def running_sshd(directory: Path, key: Path, *settings: str, variables: str = "") -> Iterator[int]:
-    """Lets this user in with `key`, with this environment's programs; yields its port. It logs to `log`."""
+def running_sshd(
+    directory: Path, key: Path, *settings: str, variables: str = "", host: tuple[str, int] | None = None
+) -> Iterator[int]:
+    """Lets this user in with `key`, with this environment's programs; yields its port. It logs to `log`.
+
+    It listens on loopback, or at port 22 of `host`: a lab host's address, and a process of that host.
+    """
     directory.mkdir()
-    port = free_port()
+    address, port = (host[0], 22) if host else ("127.0.0.1", free_port())
     variables += f" HOME={directory} PATH={directory}:{Path(sys.executable).parent}:/usr/bin:/bin"
     lines = (
         *settings,
-        f"ListenAddress 127.0.0.1:{port}",
+        f"ListenAddress {address}:{port}",
         f"HostKey {make_key(directory / 'host_key')}",
         f"AuthorizedKeysFile {key}.pub",
         f"SetEnv {variables}",
@@ -77,10 +83,12 @@ def running_sshd(directory: Path, key: Path, *settings: str, variables: str = ""
         # As root it needs this directory, which is not to be made on the machine.
         script = 'mount -t tmpfs -o mode=755 tmpfs /run && mkdir /run/sshd && exec "$@"'
         command = ["unshare", "--mount", "sh", "-c", script, "sh", *command]
+    if host:
+        command = ["nsenter", f"--net=/proc/{host[1]}/ns/net", *command]
     server = subprocess.Popen(command, stdin=subprocess.DEVNULL)
     try:
         while True:
-            with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
+            with suppress(ConnectionError), socket.create_connection((address, port)):
                 break
             assert server.poll() is None, (directory / "log").read_text()
             time.sleep(0.05)
@@ -88,3 +96,36 @@ def running_sshd(directory: Path, key: Path, *settings: str, variables: str = ""
     finally:
         server.terminate()
         server.wait()
+
+
+class Link:
+    """A way to a port on loopback that can be slow, or as silent as a host without power."""
+
+    def __init__(self, target: int, delay_seconds: float = 0.0) -> None:
+        self.delay_seconds = delay_seconds
+        self.is_silent = False
+        self._sockets = [socket.create_server(("127.0.0.1", 0))]
+        self.port: int = self._sockets[0].getsockname()[1]
+        threading.Thread(target=self._accept, args=(target,), daemon=True).start()
+
+    def close(self) -> None:
+        for each in self._sockets:
+            with each, suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self, target: int) -> None:
+        with suppress(OSError):
+            while True:
+                ends = self._sockets[0].accept()[0], socket.create_connection(("127.0.0.1", target))
+                self._sockets += ends
+                for source, sink in (ends, ends[::-1]):
+                    threading.Thread(target=self._forward, args=(source, sink), daemon=True).start()
+
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                time.sleep(self.delay_seconds)
+                if not self.is_silent:
+                    sink.sendall(data)
+            if not self.is_silent:
+                sink.shutdown(socket.SHUT_WR)

@@ -137,13 +137,14 @@ class Client:
         is_patient: bool,
         stale: bool,
         answer_bytes_max: int | None,
+        context: str = "",
     ) -> None:
         """Raises CannotConnect when no daemon listens or is starting. See `GlobalOptions`."""
         self._address: Address | Managers
         if host.startswith("ssh://"):
             from swarmlet.cli.remote import managers
 
-            self._address = managers.Managers(host)
+            self._address = managers.Managers(host, context)
             channel = BlockingChannel(self._address.dial, answer_bytes_max=answer_bytes_max)
         else:
             self._address = Address.parse(host)
@@ -161,6 +162,11 @@ class Client:
     def remote(self) -> Destination | None:
         """The host that the last call went to, if that was through ssh."""
         return None if isinstance(self._address, Address) else self._address.current
+
+    @property
+    def managers(self) -> Managers | None:
+        """What connects through ssh; None for a local socket."""
+        return None if isinstance(self._address, Address) else self._address
 
     def get(self, kind: type[Object], reference: str | None = None) -> Object:
         """The object with that name or id, or the only one: `get(pb.Cluster)`. Raises DaemonError."""

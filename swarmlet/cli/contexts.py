@@ -1,6 +1,7 @@
 """Contexts: named lists of hosts in the user's configuration, and the choice of the daemon for a command.
 
-A context is a file with one host per line. `delegation` reads them too, so this imports nothing slow.
+A context is a file with one host per line, which is the user's. The managers that it has learned are in
+another file, which can be deleted at any time. `delegation` reads both, so this imports nothing slow.
 """
 
 from __future__ import annotations
@@ -16,6 +17,23 @@ if TYPE_CHECKING:
 DEFAULT = "default"
 """The context of this machine's own daemon. It always exists."""
 CURRENT_FILE = "current-context"
+_REMOVED = "-"
+
+
+class Learned:
+    """What a context knows of its swarm."""
+
+    def __init__(
+        self, cluster_id: str = "", managers: Mapping[str, str] | None = None, removed: Sequence[str] = ()
+    ) -> None:
+        self.cluster_id = cluster_id
+        self.managers = dict(managers or {})
+        """Node ids by URL, also for the user's hosts."""
+        self.removed = list(removed)
+        """The user's hosts that have been managers, and no longer are."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Learned) and vars(self) == vars(other)
 
 
 def choose(host: str, context: str, environment: Mapping[str, str]) -> tuple[str, str]:
@@ -43,9 +61,41 @@ def selected() -> str:
 
 
 def hosts_of(name: str) -> list[str]:
-    """Empty if there is no such context. Raises ValueError."""
+    """The hosts that the user gave; empty if there is no such context. Raises ValueError."""
     check_name(name)
     return [default_host()] if name == DEFAULT else _lines(f"contexts/{name}")
+
+
+def current_hosts_of(name: str) -> list[str]:
+    """Like `hosts_of`, with the learned managers and without the removed ones. Raises ValueError."""
+    known = learned(name)
+    return [url for url in dict.fromkeys([*hosts_of(name), *known.managers]) if url not in known.removed]
+
+
+def learned(name: str) -> Learned:
+    """Empty also if the user has replaced all of the context's hosts since. Raises ValueError."""
+    given = hosts_of(name)
+    header, *lines = [line.split() for line in _lines(f"learned/{name}")] or [[""]]
+    if name == DEFAULT or set(given).isdisjoint(header[1:]):
+        return Learned()
+    deleted = set(header[1:]) - set(given)
+    entries = {words[0]: words[1] for words in lines if len(words) == 2 and words[0] not in deleted}
+    managers = {url: node_id for url, node_id in entries.items() if node_id != _REMOVED}
+    return Learned(header[0], managers, [url for url in entries if url not in managers])
+
+
+def save_learned(name: str, known: Learned) -> None:
+    """Raises ValueError or OSError."""
+    entries = {**known.managers, **dict.fromkeys(known.removed, _REMOVED)}
+    _write(
+        f"learned/{name}", [" ".join([known.cluster_id, *hosts_of(name)]), *map(" ".join, entries.items())]
+    )
+
+
+def forget_learned(name: str) -> None:
+    """For a context whose host may now belong to another swarm. Raises OSError."""
+    if os.access(path := f"{config_dir()}/learned/{name}", os.F_OK):
+        os.unlink(path)  # noqa: PTH108
 
 
 def names() -> list[str]:
@@ -71,6 +121,7 @@ def remove(name: str) -> None:
     """Raises ValueError or OSError."""
     if selected() == name:
         select(DEFAULT)
+    forget_learned(name)
     os.unlink(f"{config_dir()}/contexts/{name}")  # noqa: PTH108
 
 

@@ -62,8 +62,8 @@ def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
     if sys.stdout is None or sys.stdout.encoding.lower() != "utf-8":
         return False
     try:
-        hosts, _ = contexts.choose(flags.get("host", ""), flags.get("context", ""), environment)
-        printed = _fields(_call(hosts, method, request))
+        hosts, context = contexts.choose(flags.get("host", ""), flags.get("context", ""), environment)
+        printed = _fields(_call(hosts, context, method, request))
         if 1 not in printed:
             return False
         for stream, text in ((sys.stdout, printed[1]), (sys.stderr, printed.get(2, b""))):
@@ -82,17 +82,20 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
     return ({_FLAGS[flag]: value}, rest) if is_named else ({}, words)
 
 
-def _connect(hosts: str) -> tuple[socket, bytes]:
-    """A connection, and the greeting that comes before the response. Raises OSError or ValueError."""
+def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
+    """A connection, the greeting before the response, and the URL. Raises OSError or ValueError."""
     if hosts.startswith("ssh://"):
         from swarmlet.cli.remote.relay import GREETING
-        from swarmlet.cli.remote.ssh import Destination
+        from swarmlet.cli.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination
 
-        # Logging in is left to the program, which can explain a failure.
-        for host in filter(Destination.is_shared, [Destination(url) for url in hosts.split(",")]):
+        urls = contexts.current_hosts_of(context) if context else hosts.split(",")
+        # Left to the program: logging in, which can fail, and learned hosts, whose swarm must be checked.
+        for host in filter(
+            Destination.is_shared, [Destination(url) for url in urls if url in hosts.split(",")]
+        ):
             connection, _ = host.open(host.dial_command)
-            connection.settimeout(_SSH_TIMEOUT_SECONDS)
-            return connection, GREETING
+            connection.settimeout(ATTEMPT_DELAY_SECONDS if len(urls) > 1 else _SSH_TIMEOUT_SECONDS)
+            return connection, GREETING, host.url
         raise OSError("no shared connection")
     # `socket` itself imports `enum` and more, which takes as long as all of this.
     from _socket import AF_UNIX, socket
@@ -104,13 +107,13 @@ def _connect(hosts: str) -> tuple[socket, bytes]:
     except OSError:
         connection.close()
         raise
-    return connection, b""
+    return connection, b"", hosts
 
 
-def _call(hosts: str, method: str, request: bytes) -> bytes:
+def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
     """The response, empty if the call failed. Raises OSError or ValueError."""
     call = _message([(1, _SERVICE), (2, method), (3, request)])
-    connection, greeting = _connect(hosts)
+    connection, greeting, url = _connect(hosts, context)
     try:
         # The frame's header: its length, stream, type (a request), and that nothing follows.
         connection.sendall(len(call).to_bytes(4) + (1).to_bytes(4) + b"\1\1" + call)
@@ -122,6 +125,13 @@ def _call(hosts: str, method: str, request: bytes) -> bytes:
             response += some
             if greeting and greeting in response:
                 response, greeting = response.partition(greeting)[2], b""
+                connection.settimeout(_SSH_TIMEOUT_SECONDS)
+    except TimeoutError:
+        if greeting:
+            from swarmlet.cli.remote.ssh import silent_urls
+
+            silent_urls.add(url)
+        raise
     finally:
         connection.close()
     return _fields(bytes(response[_HEADER_BYTES:])).get(2, b"")

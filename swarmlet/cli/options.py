@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import CliError
+from swarmlet.cli.errors import CannotConnect, CliError
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
@@ -35,22 +35,44 @@ class GlobalOptions(NamedTuple):
         """Raises CannotConnect when no daemon listens or is starting."""
         from swarmlet.cli.client import Client
 
-        return Client(
-            self.choose()[0],
-            self.timeout_seconds,
-            is_patient=self.is_patient,
-            stale=self.stale,
-            answer_bytes_max=self.answer_bytes_max,
-        )
+        hosts, name = self.choose()
+        try:
+            return Client(
+                hosts,
+                self.timeout_seconds,
+                is_patient=self.is_patient,
+                stale=self.stale,
+                answer_bytes_max=self.answer_bytes_max,
+                context=name,
+            )
+        except CannotConnect as error:
+            raise CannotConnect("\n".join(filter(None, [str(error), _context_advice(name)]))) from None
 
     def of_one_node(self) -> GlobalOptions:
         """For commands that change the node that they reach. Raises CliError if that is left to chance."""
-        hosts, _ = self.choose()
+        hosts, name = self.choose()
         if hosts.startswith("ssh://") and "," in hosts:
             raise CliError(
                 "this command acts on a single node: name it with -H, as one of " + hosts.replace(",", ", ")
             )
+        if name:
+            # The node may be about to leave its swarm, or to start a new one.
+            with user_errors():
+                contexts.forget_learned(name)
         return self._replace(host=hosts)
+
+
+def _context_advice(name: str) -> str:
+    """Says where the hosts came from, and how to choose others; empty if the user has named them."""
+    if name != contexts.DEFAULT:
+        return name and f'That is the context "{name}"; "swarmlet context ls" shows all contexts.'
+    if others := contexts.names()[1:]:
+        choice = others[0] if len(others) == 1 else "NAME"
+        return f'To reach the swarm of a context ({", ".join(others)}), run "swarmlet context use {choice}".'
+    return (
+        'To reach a swarm on other hosts, run "swarmlet context create NAME ssh://USER@HOST" '
+        'and "swarmlet context use NAME".'
+    )
 
 
 @contextmanager

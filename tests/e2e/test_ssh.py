@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,7 +20,7 @@ import pytest
 from tests import cli_runner
 from tests.e2e.conftest import SLEEPER, running_lab
 from tests.freeport import free_port
-from tests.sshd import SSH, SSHD, Laptop, make_key, running_sshd
+from tests.sshd import SSH, SSHD, Laptop, Link, make_key, running_sshd
 
 pytestmark = [
     pytest.mark.skipif(not (SSH and SSHD), reason="needs OpenSSH's client and server"),
@@ -45,8 +45,8 @@ class User(Laptop):
         return done.stderr if status == 1 else done.stdout
 
     @contextmanager
-    def running(self, *words, **streams):
-        command = [sys.executable, "-m", "swarmlet", "-H", self.url(), *words]
+    def running(self, *words, hosts="", **streams):
+        command = [sys.executable, "-m", "swarmlet", "-H", hosts or self.url(), *words]
         streams = streams or {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         with subprocess.Popen(command, env=self.environment, text=True, **streams) as process:
             try:
@@ -60,8 +60,22 @@ class User(Laptop):
             self.trust("127.0.0.1", port)
             yield port
 
+    @contextmanager
+    def link_to(self, node, *, is_trusted=True):
+        """Yields a link to a server whose users get that node's daemon."""
+        directory = Path(tempfile.mkdtemp(dir=self.directory)) / "sshd"
+        daemon = f"SWARMLET_HOST={self.lab.directory / node / 'swarmlet.sock'}"
+        with running_sshd(directory, self.key, variables=daemon) as port, closing(Link(port)) as link:
+            if is_trusted:
+                self.trust("127.0.0.1", link.port)
+            yield link
+
     def logins(self):
         return (self.directory / "sshd/log").read_text().count("Accepted publickey")
+
+
+def urls_of(*links):
+    return ",".join(f"ssh://127.0.0.1:{link.port}" for link in links)
 
 
 @pytest.fixture(scope="module")
@@ -189,6 +203,80 @@ def test_a_context_passes_over_a_dead_host_a_dead_daemon_and_a_worker(user):
 
     refusal = user.swarmlet("-H", ",".join(urls[:2]), "service", "ls", status=1)
     assert "Connection refused" in refusal and "Is the swarmlet daemon running?" in refusal
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_silent_host_is_overtaken_and_the_change_is_made_once(user, is_shared):
+    with user.link_to("manager1") as first, user.link_to("manager1") as second:
+        if is_shared:
+            user.swarmlet("-H", urls_of(first), "node", "ls")
+        first.is_silent = True
+        # An ssh that never gives up: waiting for it would fail the test.
+        program = user.directory / "patient/ssh"
+        program.parent.mkdir(exist_ok=True)
+        options = f"-F {user.config} -oConnectTimeout=600 -oServerAliveInterval=600"
+        program.write_text(f'#!/bin/sh\nexec {SSH} {options} "$@"\n')
+        program.chmod(0o755)
+        there = {"SWARMLET_HOST": urls_of(first, second), "PATH": f"{program.parent}:{os.environ['PATH']}"}
+
+        assert "web" in user.swarmlet("service", "ls", **there)
+        user.swarmlet("config", "create", name := f"once-{is_shared}", "-", stdin="data", **there)
+
+    assert user.lab.swarmlet("config", "ls", "--format", "{{.Name}}").split().count(name) == 1
+
+
+def test_a_slow_manager_is_waited_for_when_only_a_worker_is_faster(user):
+    with user.link_to("manager1") as slow, user.link_to("worker1") as fast:
+        user.swarmlet("-H", urls_of(slow), "version")
+        slow.delay_seconds = 0.3
+
+        assert "web" in user.swarmlet("-H", urls_of(slow, fast), "service", "ls")
+
+
+def test_a_context_learns_a_new_manager_without_trusting_its_key_and_forgets_it(user):
+    def hosts():
+        user.swarmlet("--context", "learner", "info")
+        return (
+            user.swarmlet("context", "ls", "--format", "{{.Name}}={{.Hosts}}").split("learner=")[1].split()[0]
+        )
+
+    with user.link_to("manager1") as first, user.link_to("worker1", is_trusted=False) as second:
+        user.swarmlet("context", "create", "learner", urls_of(first))
+        label = f"swarmlet.ssh=somebody@127.0.0.1:{second.port}"
+        user.lab.swarmlet("node", "update", "--role", "manager", "--label-add", label, "worker1")
+        user.lab.until(lambda: hosts() == urls_of(first, second), "the context has both")
+        first.close()
+
+        assert "Host key verification failed" in user.swarmlet("--context", "learner", "info", status=1)
+        user.trust("127.0.0.1", second.port)
+        assert "web" in user.swarmlet("--context", "learner", "service", "ls")
+
+    with user.link_to("manager1") as third:
+        (user.directory / "config/contexts/learner").write_text(f"{urls_of(first)}\n{urls_of(third)}\n")
+        user.lab.swarmlet("node", "demote", "worker1")
+        user.lab.until(lambda: urls_of(second) not in hosts(), "the context has lost the worker")
+
+
+def test_the_tunnel_keeps_its_port_and_continues_with_another_host(user):
+    with (
+        user.link_to("manager1") as first,
+        user.link_to("manager1") as second,
+    ):
+        user.swarmlet("-H", urls_of(first), "version")
+        with user.running("dashboard", hosts=urls_of(first, second)) as dashboard:
+            origin = dashboard.stdout.readline().partition("/login")[0]
+            chosen = next(line for line in dashboard.stderr if "The tunnel to" in line)
+            lost, other = (first, second) if f":{first.port} " in chosen else (second, first)
+
+            lost.close()
+
+            said = next(line for line in dashboard.stderr if "now leads to" in line)
+            assert f":{other.port}." in said and f"{origin}/login#" in said
+            with closing(http.client.HTTPConnection(origin.removeprefix("http://"), timeout=60)) as browser:
+                browser.request("GET", "/login")
+                assert b"<html" in browser.getresponse().read()
+            dashboard.send_signal(signal.SIGINT)
+            assert dashboard.wait() == 130
 
 
 def test_an_unknown_host_key_is_explained(user):

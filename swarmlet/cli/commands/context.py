@@ -31,8 +31,8 @@ def context() -> None:
 def create(args: tuple[str, ...]) -> None:
     """Create a context
 
-    A HOST is ssh://[user@]host[:port], or a local socket. Give all managers of a swarm: commands try them
-    in turn.
+    A HOST is ssh://[user@]host[:port], or a local socket. One manager is enough: the context learns the
+    swarm's other managers, and commands use the first one that answers.
     """
     from swarmlet.cli.client import Address
     from swarmlet.cli.remote.session import parse
@@ -45,9 +45,11 @@ def create(args: tuple[str, ...]) -> None:
     with user_errors():
         if contexts.hosts_of(name):
             raise CliError(f'context "{name}" already exists')
+        contexts.forget_learned(name)
         contexts.save(name, hosts)
     click.echo(name)
     click.echo(f'Successfully created context "{name}"', err=True)
+    click.echo(f'To make it the current one, run "swarmlet context use {name}"', err=True)
 
 
 @context.command("ls")
@@ -65,7 +67,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
                 "Name": name,
                 "marked": f"{name} *" if name == current else name,
                 "Current": name == current,
-                "Hosts": ",".join(contexts.hosts_of(name)),
+                "Hosts": ",".join(contexts.current_hosts_of(name)),
             }
             for name in contexts.names()
         ]

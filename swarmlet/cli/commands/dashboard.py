@@ -46,24 +46,28 @@ def dashboard() -> None:
 def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> None:
     """Print a link that lets its bearer in, once and within five minutes
 
-    Through ssh it also opens a tunnel, and runs until you interrupt it.
+    Through ssh it also opens a tunnel, and runs until you interrupt it. If the manager is lost, the tunnel
+    reconnects, also to another one of the context.
     """
     import getpass
     from socket import gethostname
     from urllib.parse import urlsplit
 
+    from swarmlet.cli.remote.tunnel import Tunnel
+    from swarmlet.transport.ttrpc.blocking import CallFailed
+
     request = pb.OpenDashboardRequest(
         role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
     )
     client = options.connect()
-    response = client.read(client.local.OpenDashboard, request)
-    link, tunnel = urlsplit(response.url), None
+    try:
+        tunnel = None if client.managers is None else Tunnel(client.managers, request)
+    except CallFailed as error:
+        raise client.explain(error) from None
+    response = tunnel.response if tunnel else client.read(client.local.OpenDashboard, request)
+    link = urlsplit(tunnel.link if tunnel else response.url)
     notes = [f"The link works once, within the next {response.valid_seconds // 60} minutes."]
-    if client.remote is not None:
-        from swarmlet.cli.remote.tunnel import Tunnel
-
-        tunnel = Tunnel(client.remote, link.netloc, link.port or 0)
-        link = link._replace(netloc=f"127.0.0.1:{tunnel.port}")
+    if tunnel is not None:
         notes.append(f"The tunnel to {client.remote} stays open until you press Ctrl-C.")
     elif link.hostname == "127.0.0.1":
         forward = f"{link.port}:127.0.0.1:{link.port}"
@@ -73,7 +77,7 @@ def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> Non
     click.echo(link.geturl())
     click.echo("\n".join(notes), err=True)
     if tunnel is not None:
-        tunnel.serve()
+        tunnel.serve(lambda text: click.echo(text, err=True))
 
 
 @dashboard.group("token", cls=Group)

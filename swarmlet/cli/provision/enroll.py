@@ -24,10 +24,9 @@ from swarmlet.cli.provision import replace
 from swarmlet.cli.provision.host import Host, Refused
 from swarmlet.cli.provision.waiting import parallel_failures_of, wait_until
 from swarmlet.cli.remote import session
+from swarmlet.cli.remote.discovery import SSH_LABEL as SSH_LABEL
+from swarmlet.cli.remote.discovery import leads_to as leads_to
 from swarmlet.cli.requests import warn
-
-SSH_LABEL = "swarmlet.ssh"
-"""A node's label with the [user@]host[:port] that it was added by, for later logins."""
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
@@ -46,7 +45,8 @@ def init_swarm(
     with host.step("check the host"):
         if host.membership is not None and url not in before:
             raise Refused(
-                f'it is part of another swarm. To manage that one, run "swarmlet context create NAME {url}"; '
+                f'it is part of another swarm. To manage that one, run "swarmlet context create NAME {url}" '
+                'and "swarmlet context use NAME"; '
                 f'to start anew, first "swarmlet -H {url} swarm leave"'
             )
         if host.membership is None and before not in ([], [url]):
@@ -57,6 +57,7 @@ def init_swarm(
         host.install(kernel_settings=kernel_settings)
         # First: by the context a second run knows that the swarm is the one that this run has made.
         with user_errors():
+            contexts.forget_learned(name)
             contexts.save(name, [url])
     with host.step("initialize the swarm"):
         client = connect(options, host)
@@ -108,6 +109,7 @@ def adopt_manager(options: GlobalOptions, host: Host, name: str) -> str:
     with host.step("create the context"):
         if host.membership is None or host.destination.url not in before:
             with user_errors():
+                contexts.forget_learned(name)
                 contexts.save(name, [host.destination.url])
         _settle(connect(options, host), host, node_id_of(options, host))
     return name
@@ -185,14 +187,6 @@ def why_not_ready(node: pb.Node) -> str:
         return f"{name} is {departure}"
     is_reachable = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
     return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"
-
-
-def leads_to(url: str, node: pb.Node) -> bool:
-    """Whether an ssh destination has the node's address or name, or the host and port of its label."""
-    destination = session.parse(url)
-    labelled = node.spec.labels.get(SSH_LABEL, "").rpartition("@")[2]
-    is_named = destination.host in (node.status.addr, node.description.hostname)
-    return is_named or str(destination).rpartition("@")[2] == labelled
 
 
 def connect(options: GlobalOptions, host: Host) -> Client:

@@ -1,48 +1,68 @@
-"""Connections to a daemon through ssh: to one host, or to the first of several that can serve."""
+"""Connections to a daemon through ssh: to one host, or to the first of several that can serve.
+
+A host that has lost power is as silent as a slow one. So no attempt is given up early: the next host is
+tried beside it (as in RFC 8305), and the first manager that answers gets the command's requests.
+"""
 
 from __future__ import annotations
 
-import base64
-import contextlib
-import os
-import signal
-import socket
-import tempfile
+import enum
+import queue
 import threading
 import time
-from pathlib import Path
+from typing import NamedTuple
 
 from swarmlet.api.v1 import control_pb2
+from swarmlet.cli import contexts
 from swarmlet.cli.errors import CannotConnect, CliError
-from swarmlet.cli.remote import relay, session
+from swarmlet.cli.options import user_errors
+from swarmlet.cli.remote import discovery, relay, session, ssh
+from swarmlet.cli.remote.dial import Attempt, DialFailed, info_of
 from swarmlet.cli.remote.ssh import FAILED, Destination
 from swarmlet.transport.ttrpc.blocking import CallFailed, Connection, StatusCode
 
-_GREETING_TIMEOUT_SECONDS = 30.0
-_INFO_TIMEOUT_SECONDS = 5.0
 _RESTART_PAUSE_SECONDS = 0.5
-_NO_SUCH_PROGRAM = 127
 
 
-class _DialFailed(CliError):
-    def __init__(self, reason: str, status: int = FAILED) -> None:
-        super().__init__(reason)
-        self.status = status
+class _Rank(enum.IntEnum):
+    HAS_LEADER = enum.auto()
+    ELECTING = enum.auto()
+    WITHOUT_MAJORITY = enum.auto()
+    NO_MANAGER = enum.auto()
+
+
+class _Reached(NamedTuple):
+    host: Destination
+    connection: Connection
+    info: control_pb2.SwarmInfoResponse
+
+    @property
+    def rank(self) -> _Rank:
+        if not self.info.control_available:
+            return _Rank.NO_MANAGER
+        if self.info.leader_id:
+            return _Rank.HAS_LEADER
+        return _Rank.WITHOUT_MAJORITY if self.info.majority_lost_seconds else _Rank.ELECTING
 
 
 class Managers:
     """What `client.Address` is for a local socket."""
 
-    def __init__(self, urls: str) -> None:
-        """`urls` are separated by commas. Raises CliError."""
-        self._hosts = [session.parse(url) for url in urls.split(",")]
+    def __init__(self, urls: str, context: str = "") -> None:
+        """`urls` are separated by commas; `context` is the one that they come from. Raises CliError."""
+        self._given = [session.parse(url).url for url in urls.split(",")]
+        self._context = context
+        with user_errors():
+            self._learned = contexts.learned(context) if context else contexts.Learned()
+        self._hosts = self._known_hosts()
         self.current = self._hosts[0]
         """The host of the last connection."""
-        self._failures: dict[Destination, _DialFailed] = {}
+        self._failures: dict[str, DialFailed] = {}
+        self._overtaken: set[str] = set()
+        """Hosts that were still silent when another one had answered."""
         self._error: CliError | None = None
         self._first: Connection | None = None
-        self._without_relay: set[Destination] = set()
-        self._sessions: list[int] = []
+        self._without_relay: set[str] = set()
         self._lock = threading.Lock()
 
     def await_restart(self, timeout_seconds: float) -> None:
@@ -63,7 +83,6 @@ class Managers:
             first, self._first, self._error = self._first, None, None
             if first is not None and first.is_open():
                 return first
-            self._reap()
             try:
                 return self._choose()
             except CliError as error:
@@ -79,104 +98,96 @@ class Managers:
         """The relay reports a failed daemon when it connects."""
         return "", 0.0
 
+    def _known_hosts(self) -> list[Destination]:
+        return [session.parse(url) for url in dict.fromkeys([*self._given, *self._learned.managers])]
+
     def _choose(self) -> Connection:
-        """A manager that has a leader; failing that, any manager, or any daemon."""
-        hosts = sorted(self._hosts, key=lambda host: (host in self._failures, not session.is_shared(host)))
-        found: list[tuple[int, Destination, Connection]] = []
-        for host in hosts:
-            if found and host in self._failures and self._failures[host].status == FAILED:
-                # Asking it again would take the whole timeout for connecting.
-                continue
-            try:
-                connection = self._connect(host)
-                rank = _rank(connection) if len(hosts) > 1 else 0
-            except _DialFailed as failure:
-                self._failures[host] = failure
-                continue
-            self._failures.pop(host, None)
-            found.append((rank, host, connection))
-            if rank == 0:
-                break
+        """A manager that has a leader; failing that, any manager, or any daemon. Raises CannotConnect."""
+        hosts = sorted(self._hosts, key=self._order)
+        found = sorted(self._race(hosts), key=lambda each: each.rank)
         if not found:
             text = "Cannot connect to the swarmlet daemon at {}: {}"
-            raise CannotConnect("\n".join(text.format(host.url, self._failures[host]) for host in hosts))
-        (_, self.current, chosen), *others = sorted(found, key=lambda each: each[0])
-        for _, _, connection in others:
-            connection.close()
-        return chosen
+            raise CannotConnect("\n".join(text.format(host.url, self._failures[host.url]) for host in hosts))
+        chosen, *others = found
+        for other in others:
+            other.connection.close()
+        self.current = chosen.host
+        if self._context and chosen.rank == _Rank.HAS_LEADER:
+            self._learned = discovery.update(self._context, self._given, self._learned, *chosen)
+            self._hosts = self._known_hosts()
+        return chosen.connection
 
-    def _connect(self, host: Destination) -> Connection:
-        """Raises _DialFailed."""
-        was_shared = session.is_shared(host)
+    def _order(self, host: Destination) -> tuple[bool, ...]:
+        has_failed, is_removed = host.url in self._failures, host.url in self._learned.removed
+        return is_removed, has_failed, host.url in self._overtaken, not session.is_shared(host)
+
+    def _race(self, hosts: list[Destination]) -> list[_Reached]:
+        """Tries the hosts, each after a failure or a short delay, until a manager with a leader answers.
+
+        Only an attempt that starts alone may ask the user. One that would have to is repeated alone.
+        """
+        waiting, needing_user = list(hosts), list[Destination]()
+        running: list[Attempt] = []
+        found: list[_Reached] = []
+        outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]] = queue.SimpleQueue()
         try:
-            return self._start_relay(host)
-        except _DialFailed as failure:
-            if "unknown command" in str(failure) and host not in self._without_relay:
-                self._without_relay.add(host)
-                return self._connect(host)
-            # The shared connection may be from before the host's last boot, or from before the user
-            # joined the group: a session has the groups of its login.
-            is_alone = len(self._hosts) == 1
-            if not was_shared or failure.status not in (relay.DENIED, *([FAILED] if is_alone else [])):
-                raise
-            if failure.status == relay.DENIED:
-                session.unshare(host)
-        return self._start_relay(host)
+            while waiting or needing_user or running:
+                is_asking = any(each.is_interactive and each.is_authenticating for each in running)
+                if (waiting and not is_asking) or not running:
+                    host = (waiting or needing_user).pop(0)
+                    if found and host.url in self._failures and self._failures[host.url].status == FAILED:
+                        # Asking it again would take the whole timeout for connecting.
+                        continue
+                    running.append(
+                        Attempt(host, is_interactive=not running, without_relay=self._without_relay)
+                    )
+                    threading.Thread(target=self._run, args=(running[-1], outcomes), daemon=True).start()
+                    if waiting and host.url in ssh.silent_urls:
+                        ssh.silent_urls.remove(host.url)
+                        continue
+                try:
+                    attempt, outcome = outcomes.get(timeout=ssh.ATTEMPT_DELAY_SECONDS)
+                except queue.Empty:
+                    # The silent host may be the leader that the others are replacing.
+                    if not waiting and any(each.rank == _Rank.ELECTING for each in found):
+                        break
+                    continue
+                running.remove(attempt)
+                if isinstance(outcome, _Reached):
+                    self._failures.pop(attempt.host.url, None)
+                    self._overtaken.discard(attempt.host.url)
+                    found.append(outcome)
+                    if outcome.rank == _Rank.HAS_LEADER:
+                        break
+                elif not attempt.is_interactive and session.needs_user(str(outcome)):
+                    needing_user.append(attempt.host)
+                else:
+                    self._failures[attempt.host.url] = outcome
+        finally:
+            for attempt in running:
+                self._overtaken.add(attempt.host.url)
+                attempt.cancel()
+        return found
 
-    def _start_relay(self, host: Destination) -> Connection:
-        command = _sent_relay(host) if host in self._without_relay else host.dial_command
-        with tempfile.TemporaryFile() as errors:
-            try:
-                session.share(host)
-                opened, pid = host.open(command, errors.fileno())
-            except (session.SshFailed, OSError) as error:
-                raise _DialFailed(str(error)) from None
-            stream = socket.socket(fileno=opened.detach())
-            try:
-                if _is_greeted(stream):
-                    self._sessions.append(pid)
-                    return Connection(stream)
-            except TimeoutError:
-                os.kill(pid, signal.SIGKILL)
-                errors.write(f"no answer within {_GREETING_TIMEOUT_SECONDS:.0f} s".encode())
-            stream.close()
-            status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-            reason = session.explain(host, session.text_of(errors))
-        if status == _NO_SUCH_PROGRAM:
-            reason += f'\nInstall Swarmlet there: "swarmlet swarm init {host}" or "swarmlet node add {host}"'
-        raise _DialFailed(reason, FAILED if status < 0 else status)
+    def _run(
+        self, attempt: Attempt, outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]]
+    ) -> None:
+        outcome: _Reached | DialFailed = DialFailed("the connection broke")
+        try:
+            outcome = self._reach(attempt)
+        except CliError as error:
+            outcome = error if isinstance(error, DialFailed) else DialFailed(str(error))
+        finally:
+            outcomes.put((attempt, outcome))
 
-    def _reap(self) -> None:
-        self._sessions = [pid for pid in self._sessions if os.waitpid(pid, os.WNOHANG)[0] == 0]
-
-
-def _is_greeted(stream: socket.socket) -> bool:
-    """False if the session ends first. Raises TimeoutError."""
-    deadline = time.monotonic() + _GREETING_TIMEOUT_SECONDS
-    stream.settimeout(_GREETING_TIMEOUT_SECONDS)
-    received = b""
-    with contextlib.suppress(ConnectionError):
-        while data := stream.recv(4096):
-            received = received[-len(relay.GREETING) :] + data
-            if received.endswith(relay.GREETING):
-                return True
-            if time.monotonic() > deadline:
-                raise TimeoutError
-    return False
-
-
-def _rank(connection: Connection) -> int:
-    """0 for a manager with a leader, 1 for one without, 2 for other daemons. Raises _DialFailed."""
-    try:
-        response = connection.call("/swarmlet.v1.LocalSwarm/Info", b"", _INFO_TIMEOUT_SECONDS)
-    except CallFailed as error:
-        connection.close()
-        raise _DialFailed(f"the daemon does not answer: {error.details()}") from None
-    info = control_pb2.SwarmInfoResponse.FromString(response)
-    return (not info.control_available) + (not info.leader_id)
-
-
-def _sent_relay(host: Destination) -> str:
-    """For hosts whose version has no `system dial-stdio`. Encoded, so that every shell passes it on whole."""
-    source = base64.b64encode(Path(relay.__file__).read_bytes()).decode()
-    return f"python3 -I -c 'import base64; exec(base64.b64decode(\"{source}\"))' {host.socket}"
+    def _reach(self, attempt: Attempt) -> _Reached:
+        """Raises CliError."""
+        host, connection = attempt.host, attempt.connect()
+        if len(self._hosts) == 1 and not self._context:
+            return _Reached(host, connection, control_pb2.SwarmInfoResponse())
+        info = info_of(connection)
+        is_users_choice = host.url in self._given and host.url not in self._learned.removed
+        if not is_users_choice and info.cluster_id != self._learned.cluster_id:
+            connection.close()
+            raise DialFailed("it is no longer part of this context's swarm", relay.NOT_RUNNING)
+        return _Reached(host, connection, info)

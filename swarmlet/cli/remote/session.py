@@ -11,6 +11,7 @@ from typing import IO, NamedTuple
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.remote.ssh import FAILED, Destination
 
+_LOG_BYTES_MAX = 1 << 16
 _ADVICE = {
     "IDENTIFICATION HAS CHANGED": "If the host was installed anew, remove its old key as ssh says above",
     "Host key verification failed": 'Run "{ssh}" once at a terminal, and accept its key if it is right',
@@ -51,15 +52,58 @@ def is_shared(destination: Destination) -> bool:
         raise SshFailed(str(error)) from None
 
 
+class Login:
+    """Opens the shared connection. Only here may ssh ask questions."""
+
+    def __init__(self, destination: Destination, *, is_interactive: bool = True) -> None:
+        """Starts ssh. Raises SshFailed."""
+        self._destination = destination
+        options = ["-oLogLevel=DEBUG1"]
+        if "_SWARMLET_COMPLETE" in os.environ:
+            options += ["-oBatchMode=yes", "-oConnectTimeout=2"]
+        elif not is_interactive:
+            options += ["-oBatchMode=yes"]
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115 - `wait` closes it
+        try:
+            self._process = subprocess.Popen(
+                destination.command(*options, run="true"),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=self._log,
+                # Without a terminal, since BatchMode does not apply to a jump host.
+                start_new_session=not is_interactive,
+            )
+        except OSError as error:
+            self._log.close()
+            raise _cannot_run(error) from None
+
+    def is_authenticating(self) -> bool:
+        """Whether the server has answered, and the login has not ended yet."""
+        try:
+            return b"Remote protocol version" in os.pread(self._log.fileno(), _LOG_BYTES_MAX, 0)
+        except (OSError, ValueError):
+            return False
+
+    def cancel(self) -> None:
+        self._process.terminate()
+
+    def wait(self) -> None:
+        """Raises SshFailed."""
+        with self._log:
+            if not 0 <= self._process.wait() < FAILED:
+                lines = [line for line in text_of(self._log).splitlines() if not line.startswith("debug1: ")]
+                raise SshFailed(explain(self._destination, "\n".join(lines)))
+
+
 def share(destination: Destination) -> None:
-    """Opens the shared connection unless it is open. Only here may ssh ask questions. Raises SshFailed."""
-    if is_shared(destination):
-        return
-    is_completing = "_SWARMLET_COMPLETE" in os.environ
-    options = ("-oBatchMode=yes", "-oConnectTimeout=2") if is_completing else ()
-    done = _run(destination.command(*options, run="true"), b"")
-    if done.status == FAILED:
-        raise SshFailed(explain(destination, done.errors))
+    """Opens the shared connection unless it is open. Raises SshFailed."""
+    if not is_shared(destination):
+        Login(destination).wait()
+
+
+def needs_user(errors: str) -> bool:
+    """Whether a login without questions has failed for want of a password or a host key's confirmation."""
+    return "Permission denied" in errors or "Host key verification failed" in errors
 
 
 def unshare(destination: Destination) -> None:
@@ -94,12 +138,16 @@ def _text(data: bytes) -> str:
     return data.decode(errors="replace").replace("\r\n", "\n").strip()
 
 
+def _cannot_run(error: OSError) -> SshFailed:
+    return SshFailed(f"cannot run ssh: {error.strerror}. Install OpenSSH's client")
+
+
 def _run(words: Sequence[str], stdin: bytes) -> Completed:
     # Not pipes: the process that holds the shared connection may keep them open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         try:
             status = subprocess.run(words, input=stdin, stdout=output, stderr=errors, check=False).returncode
         except OSError as error:
-            raise SshFailed(f"cannot run ssh: {error.strerror}. Install OpenSSH's client") from None
+            raise _cannot_run(error) from None
         output.seek(0)
         return Completed(FAILED if status < 0 else status, output.read(), text_of(errors))

@@ -13,6 +13,10 @@ from zlib import crc32
 SCHEME = "ssh://"
 FAILED = 255
 """The exit status of ssh for its own errors."""
+ATTEMPT_DELAY_SECONDS = 0.5
+"""For how long a host may be silent before the next one is tried as well."""
+silent_urls: set[str] = set()
+"""Hosts that `delegation` has already waited that long for."""
 
 _OPTIONS = (
     "ControlMaster=auto",

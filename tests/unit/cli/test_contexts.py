@@ -123,3 +123,13 @@ def test_connections_are_not_shared_in_a_directory_that_others_can_enter(tmp_pat
     (tmp_path / f"swarmlet-ssh-{os.geteuid()}").chmod(0o755)
 
     assert "is not private" in run("-H ssh://one info", 1)
+
+
+def test_an_unreachable_daemon_is_explained_with_the_contexts(monkeypatch, tmp_path):
+    monkeypatch.setattr(contexts, "default_host", lambda: f"unix://{tmp_path}/none.sock")
+    assert '"swarmlet context create NAME ssh://USER@HOST"' in run("service ls", 1)
+
+    assert '"swarmlet context use prod"' in run("context create prod one")
+    assert '"swarmlet context use prod"' in run("service ls", 1)
+    assert 'That is the context "prod"' in run("--context prod service ls", 1)
+    assert "context" not in run("-H ssh://one service ls", 1).replace(str(tmp_path), "")
