@@ -55,6 +55,7 @@ nav:
       - Servers:
           - how-to/remote.md
           - how-to/servers.md
+          - how-to/floating-address.md
           - how-to/install.md
           - how-to/ansible.md
           - how-to/upgrades.md
