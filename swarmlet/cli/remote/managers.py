@@ -15,7 +15,6 @@ from typing import NamedTuple
 from swarmlet.api.v1 import control_pb2
 from swarmlet.cli import contexts
 from swarmlet.cli.errors import CannotConnect, CliError
-from swarmlet.cli.options import user_errors
 from swarmlet.cli.remote import discovery, relay, session, ssh
 from swarmlet.cli.remote.dial import Attempt, DialFailed, info_of
 from swarmlet.cli.remote.ssh import FAILED, Destination
@@ -52,9 +51,13 @@ class Managers:
         """`urls` are separated by commas; `context` is the one that they come from. Raises CliError."""
         self._given = [session.parse(url).url for url in urls.split(",")]
         self._context = context
-        with user_errors():
+        try:
             self._learned = contexts.learned(context) if context else contexts.Learned()
-        self._hosts = self._known_hosts()
+            self._hosts = self._known_hosts()
+        except (ValueError, CliError):
+            # A damaged file is replaced, and must not keep the user from the hosts that they gave.
+            self._learned = contexts.Learned()
+            self._hosts = self._known_hosts()
         self.current = self._hosts[0]
         """The host of the last connection."""
         self._failures: dict[str, DialFailed] = {}

@@ -9,6 +9,7 @@ from swarmlet.cli import contexts
 from swarmlet.cli.contexts import Learned
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.remote.discovery import SSH_LABEL, learn
+from swarmlet.cli.remote.managers import Managers
 from swarmlet.cli.remote.ssh import Destination
 
 
@@ -100,3 +101,11 @@ def test_a_command_for_a_single_node_goes_to_the_users_host_and_never_to_a_learn
 
     assert GlobalOptions("", 1.0, context="prod").of_one_node().host == "ssh://one"
     assert contexts.current_hosts_of("prod") == ["ssh://one"]
+
+
+def test_a_damaged_file_of_learned_hosts_is_ignored(tmp_path):
+    contexts.save("prod", ["ssh://one"])
+    (tmp_path / "learned").mkdir()
+    (tmp_path / "learned/prod").write_text("swarm ssh://one\nssh://?? id2\n")
+
+    assert Managers("ssh://one", "prod").current.url == "ssh://one"
