@@ -20,9 +20,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
-
 from swarmlet import version
 from swarmlet.api.errors import FailedPrecondition
 
@@ -67,6 +64,9 @@ def required() -> list[metadata.Distribution]:
 
 def tested_versions(python_version: str, machine: str) -> dict[str, str]:
     """The packages that a Linux host needs, by name, in the versions that the tests ran with."""
+    # Not at the top: Ansible loads this module with the packages of an earlier release.
+    from packaging.requirements import Requirement
+
     host = {
         "os_name": "posix",
         "sys_platform": "linux",
@@ -83,12 +83,12 @@ def tested_versions(python_version: str, machine: str) -> dict[str, str]:
 
 def installed_versions() -> dict[str, str]:
     """Like `tested_versions`, for this installation."""
-    return {canonicalize_name(each.name): each.version for each in required()}
+    return {_name_of(each.name): each.version for each in required()}
 
 
 def copyable(versions: Mapping[str, str], host_tags: Collection[str]) -> dict[str, metadata.Distribution]:
     """Those of the packages that are installed here in that version, and fit the host."""
-    installed: dict[str, metadata.Distribution] = {canonicalize_name(each.name): each for each in required()}
+    installed = {_name_of(each.name): each for each in required()}
     return {
         name: each
         for name, each in installed.items()
@@ -149,7 +149,7 @@ def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
 
 def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.Distribution]:
     for requirement in requirements:
-        name = re.sub(r"[_.]", "-", re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower())
+        name = _name_of(requirement)
         if name in seen or "extra ==" in requirement:
             continue
         seen.add(name)
@@ -160,6 +160,11 @@ def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.
             continue
         yield installed
         yield from _required(installed.requires or (), seen)
+
+
+def _name_of(requirement: str) -> str:
+    """The package's name, normalized."""
+    return re.sub(r"[_.]", "-", re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower())
 
 
 def _without_wheel(installed: metadata.Distribution) -> dict[str, bytes]:
