@@ -61,6 +61,14 @@ def test_pages_that_messages_and_comments_name_exist() -> None:
     assert [(file, page) for file, page in sorted(named) if not (ROOT / page).exists()] == []
 
 
+def test_the_contents_link_to_every_page() -> None:
+    contents = ROOT / "docs" / "contents.md"
+    links = re.findall(r"\]\(([^)#]+)", contents.read_text())
+    linked = {(contents.parent / link).resolve() for link in links}
+
+    assert {page.resolve() for page in contents.parent.rglob("*.md") if page != contents} - linked == set()
+
+
 def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) -> None:
     site = tmp_path / "site"
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(site)]
