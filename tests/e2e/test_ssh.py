@@ -279,6 +279,42 @@ def test_the_tunnel_keeps_its_port_and_continues_with_another_host(user):
             assert dashboard.wait() == 130
 
 
+@pytest.mark.slow
+def test_ssh_asks_at_the_terminal_for_a_host_that_answers_after_a_silent_one(user):
+    ours, theirs = pty.openpty()
+    with user.link_to("manager1") as silent, user.link_to("manager1", is_trusted=False) as unknown:
+        silent.is_silent = True
+        (directory := user.directory / "asking").mkdir()
+        options = f"-F {user.config} -oStrictHostKeyChecking=ask -oConnectTimeout=3"
+        (directory / "ssh").write_text(f'#!/bin/sh\nexec {SSH} {options} "$@"\n')
+        (directory / "ssh").chmod(0o755)
+        environment = {**user.environment, "PATH": f"{directory}:{os.environ['PATH']}"}
+        command = [
+            "setsid",
+            "--ctty",
+            "--wait",
+            sys.executable,
+            "-m",
+            "swarmlet",
+            "-H",
+            urls_of(silent, unknown),
+        ]
+        with subprocess.Popen(
+            [*command, "service", "ls"], env=environment, stdin=theirs, stdout=theirs
+        ) as listing:
+            seen = b""
+            while b"continue connecting" not in seen:
+                seen += os.read(ours, 1000)
+            os.write(ours, b"yes\n")
+            while b"web" not in seen:
+                seen += os.read(ours, 1000)
+            assert listing.wait() == 0
+    os.close(ours)
+    os.close(theirs)
+
+    assert seen.count(b"continue connecting") == 1 and b"debug1" not in seen
+
+
 def test_an_unknown_host_key_is_explained(user):
     with running_sshd(user.directory / "unknown", user.key) as port:
         for words in (("-H", user.url(port=port), "info"), ("swarm", "init", f"127.0.0.1:{port}")):

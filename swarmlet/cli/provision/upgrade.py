@@ -11,9 +11,10 @@ import click
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
+from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.rolling import RollingRestart, is_begun
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
@@ -38,6 +39,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     if not settings.force:
         advice = "upgrade this computer, or use --force"
         refuse_downgrade(((client.get(pb.Node, node_id), new) for node_id in hosts), advice)
+    fail_with(failures_of(Host.check_python, hosts.values()))
     # Before anything is disturbed, as this is what fails most often.
     for host in hosts.values():
         host.copy_release()

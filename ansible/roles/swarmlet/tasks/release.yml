@@ -28,6 +28,13 @@
     mode: "0644"
   when: swarmlet_version == ''
 
+- name: Copy the tested versions of its dependencies
+  ansible.builtin.copy:
+    src: "{{ swarmlet_checkout }}/swarmlet/install/files/requirements.txt"
+    dest: "{{ swarmlet_directory }}/wheels/"
+    mode: "0644"
+  when: swarmlet_version == '' and not swarmlet_find_links
+
 - name: Make the release's environment
   ansible.builtin.command:
     argv: ["{{ swarmlet_python }}", -m, venv, "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}"]
@@ -44,7 +51,9 @@
       - install
       - --quiet
       - --disable-pip-version-check
-    swarmlet_pip_source: "{{ ['--no-index', '--find-links=' ~ swarmlet_find_links] if swarmlet_find_links else [] }}"
+    swarmlet_pip_source: >-
+      {{ ['--no-index', '--find-links=' ~ swarmlet_find_links] if swarmlet_find_links else
+         [] if swarmlet_version else ['--constraint=' ~ swarmlet_directory ~ '/wheels/requirements.txt'] }}
     swarmlet_pip_wanted: >-
       {{ 'swarmlet==' ~ swarmlet_version if swarmlet_version else
          swarmlet_directory ~ '/wheels/' ~ (swarmlet_wheels.files[0].path | basename) }}
