@@ -43,7 +43,7 @@ def test_one_command_replaces_a_destroyed_manager_even_if_it_is_interrupted(site
         site.interrupt(add, "replacing node1")
         output = client.swarmlet(add)
 
-    assert load.failures == [] and site.nodes() == MANAGERS
+    assert load.failures == [] and len(load.served) == 2 and site.nodes() == MANAGERS
     assert '"swarmlet volume restore --node node1 data"' in output
     assert client.swarmlet("node inspect --format '{{.Spec.Labels.disk}}' node1") == "ssd\n"
     assert client.sh("node1", "docker volume ls -q") == ""

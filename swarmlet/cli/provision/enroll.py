@@ -155,10 +155,10 @@ def add_nodes(
             host.admit()
         node = _enroll(client, options, host, request, role or replace.role_of(former[host]), former[host])
         with host.step("update the context"), context_lock:
-            for each in former[host]:
-                _remove_from_context(options, host, each)
             if node.spec.role == pb.NODE_ROLE_MANAGER:
                 _add_to_context(options, host)
+            for each in former[host]:
+                _remove_from_context(options, host, each)
         with host.step("remove the former node"):
             for each in former[host]:
                 replace.remove(client, each, node)
