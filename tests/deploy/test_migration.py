@@ -101,7 +101,7 @@ def deploy(client, name):
     for file, text in FILES.items():
         client.sh(name, f"cat >/tmp/{file}", text.encode())
     client.sh(name, "cd /tmp; docker stack deploy --resolve-image never -c shop.yml shop; rm key")
-    until(lambda: "0/" not in client.sh(name, "docker service ls"), "Docker's tasks", timeout=300, pause=2)
+    until(lambda: " 0/" not in client.sh(name, "docker service ls"), "Docker's tasks", timeout=300, pause=2)
 
 
 def wait_for_rows(writer):

@@ -58,8 +58,8 @@ def check_containers(engine: Engine) -> None:
     """Raises Refused for containers outside of services that would keep an overlay network alive."""
     overlays = _overlays(engine)
     for container in engine.get("/containers/json"):
-        used = overlays.intersection(container["NetworkSettings"]["Networks"])
-        if used and _TASK_LABEL not in container["Labels"]:
+        used = overlays.intersection(container["NetworkSettings"]["Networks"] or ())
+        if used and _TASK_LABEL not in (container["Labels"] or ()):
             name = container["Names"][0].lstrip("/")
             raise Refused(
                 f"container {name} is on a network of Docker's swarm: run "
@@ -70,7 +70,7 @@ def check_containers(engine: Engine) -> None:
 def keep_unnamed_volumes(engine: Engine) -> None:
     """Keeps Docker from deleting the tasks' unnamed volumes with files, by a container that uses them."""
     for container in _containers(engine, _TASK_LABEL):
-        for mount in (each for each in container["Mounts"] if _UNNAMED.fullmatch(each.get("Name", ""))):
+        for mount in (each for each in container["Mounts"] or () if _UNNAMED.fullmatch(each.get("Name", ""))):
             directory = shlex.quote(engine.get(f"/volumes/{mount['Name']}")["Mountpoint"])
             if not engine.shell(f"find {directory} -type f | head -n 1"):
                 continue
@@ -90,7 +90,7 @@ def drain(engine: Engine, manager: Engine, swarm: DockerSwarm, plan: Plan, node:
         name, slots = service["Spec"]["Name"], swarm.slots_of(service)
         if name in plan.hosts and hostname_of(node) in slots.values() and not stopped_state(service):
             engine.host.say(f"stopping {name} in Docker's swarm")
-            stop_service(manager, manager.get(f"/services/{service['ID']}"), slots)
+            stop_service(manager, swarm, service["ID"])
     current = manager.get(f"/nodes/{node['ID']}")
     manager.update("nodes", current, {**current["Spec"], "Availability": "drain"})
 

@@ -20,6 +20,8 @@ from swarmlet.cli.remote import session
 Json = dict[str, Any]
 
 _DIAL = "timeout 300 docker system dial-stdio"
+_START = "swarmlet:output"
+"""Marks the end of what the user's shell prints when it starts."""
 
 
 class EngineError(CliError):
@@ -70,7 +72,8 @@ class Engine:
 
     def shell(self, script: str, stdin: bytes = b"") -> bytes:
         """Runs a script as root, and returns its output."""
-        return self._run(shlex.join(["sh", "-ec", script]), stdin, closes_input=True)
+        command = shlex.join(["sh", "-ec", f"echo {_START}; {script}"])
+        return self._run(command, stdin, closes_input=True).partition(f"{_START}\n".encode())[2]
 
     def read_file(self, path: str) -> Any:
         """Returns the JSON in a file; None if there is no such file."""

@@ -19,7 +19,7 @@ from swarmlet.api.volumes import SHARED, VolumeKey, is_local, local_mounts, volu
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable
-from swarmlet.cli.migration.source import STOPPED_LABEL, DockerSwarm, hostname_of, stopped_state
+from swarmlet.cli.migration.source import STOPPED_LABEL, DockerSwarm, hostname_of
 
 _SYSTEM_PATH = re.compile(r"/(|(dev|proc|run|sys|tmp|var/log|var/run)(/.*)?|etc/(localtime|timezone))")
 """Services mount these to look at their host, not to keep data."""
@@ -57,7 +57,7 @@ def make_plan(swarm: DockerSwarm) -> Plan:
     networks = {network["Id"]: network["Name"] for network in swarm.networks}
     slots = {}
     for service in swarm.services:
-        spec = _spec_before_the_move(service, networks)
+        spec = _spec_before_the_move(swarm, service, networks)
         slots[spec.name] = swarm.slots_of(service)
         if is_job(spec.mode):
             plan.changes.append(f"job {spec.name} is left out, as it would run again")
@@ -72,13 +72,15 @@ def make_plan(swarm: DockerSwarm) -> Plan:
     for network in swarm.networks:
         if network["Ingress"] and set(network["Options"] or ()) - {objects.VXLAN_OPTION}:
             plan.changes.append(f"network {network['Name']} loses its options: the swarm has its own ingress")
+    if swarm.has_autolock:
+        plan.changes.append('autolock is off: turn it on with "swarmlet swarm update --autolock"')
     return plan
 
 
-def _spec_before_the_move(service: Json, networks: Mapping[str, str]) -> pb.ServiceSpec:
+def _spec_before_the_move(swarm: DockerSwarm, service: Json, networks: Mapping[str, str]) -> pb.ServiceSpec:
     spec = objects.service_spec(service["Spec"], networks)
-    if stopped := stopped_state(service):
-        spec.mode.replicated.replicas = stopped["Replicas"]
+    if spec.mode.HasField("replicated"):
+        spec.mode.replicated.replicas = swarm.replicas_of(service)
     spec.labels.pop(STOPPED_LABEL, None)
     return spec
 
@@ -88,7 +90,7 @@ def _why_volumes_are_lost(spec: pb.ServiceSpec, slots: Mapping[int, str]) -> str
     for source in (mount.source for mount in _data_mounts(spec) if "{{" in mount.source):
         if _ID_TEMPLATE.search(source):
             return f"{source} has an id in its name, and ids change: give its data a fixed name"
-        if ".Task.Slot" in source and max(slots, default=0) > spec.mode.replicated.replicas:
+        if ".Task.Slot" in source and max(slots, default=0) > spec.mode.replicated.replicas > 0:
             return f"its slots are {sorted(slots)}, and {source} needs them without gaps: scale it up"
     return ""
 
@@ -103,6 +105,8 @@ def _replace_node_ids(spec: pb.ServiceSpec, nodes: list[Json]) -> Iterator[str]:
 
 
 def _losses(spec: pb.ServiceSpec, service: Json) -> Iterator[str]:
+    if not spec.mode.replicated.replicas and service["Spec"]["Mode"].get("Replicated", {}).get("Replicas"):
+        yield f"service {spec.name} gets 0 replicas, as its tasks have completed and would run again"
     fixed = {port.published_port for port in spec.endpoint_spec.ports}
     for port in service.get("Endpoint", {}).get("Ports") or ():
         if port.get("PublishedPort", 0) not in (0, *fixed):

@@ -26,23 +26,37 @@ class DockerSwarm:
     """Their specs have "Data" once `secrets.read_secrets` has run."""
     services: list[Json]
     tasks: list[Json]
+    has_autolock: bool = False
 
     def slots_of(self, service: Json) -> dict[int, str]:
         """Returns the hostname where each slot of a replicated service runs, or ran last."""
         if stopped := stopped_state(service):
             return {int(slot): hostname for slot, hostname in stopped["Slots"].items()}
-        return self._slots.get(service["ID"], {})
+        hostnames = {node["ID"]: hostname_of(node) for node in self.nodes}
+        latest = self._latest_tasks.get(service["ID"], {})
+        return {
+            slot: hostnames[task["NodeID"]] for slot, task in latest.items() if task["NodeID"] in hostnames
+        }
+
+    def replicas_of(self, service: Json) -> int:
+        """Returns how many tasks a replicated service should get: none if all have ended for good."""
+        if stopped := stopped_state(service):
+            return int(stopped["Replicas"])
+        spec, latest = service["Spec"], self._latest_tasks.get(service["ID"], {})
+        condition = (spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
+        states = {task["Status"].get("State") for task in latest.values()}
+        is_done = condition in ("none", "on-failure") and states == {"complete"}
+        return 0 if is_done else int(spec["Mode"]["Replicated"]["Replicas"])
 
     @cached_property
-    def _slots(self) -> dict[str, dict[int, str]]:
-        hostnames = {node["ID"]: hostname_of(node) for node in self.nodes}
-        slots: dict[str, dict[int, str]] = {}
+    def _latest_tasks(self) -> dict[str, dict[int, Json]]:
+        """By service and slot, the latest task that got a container."""
+        latest: dict[str, dict[int, Json]] = {}
         for task in sorted(self.tasks, key=lambda task: task["CreatedAt"].rstrip("Z")):
             has_started = (task["Status"].get("ContainerStatus") or {}).get("ContainerID")
-            hostname = hostnames.get(task.get("NodeID"))
-            if has_started and hostname and task.get("Slot") and task["DesiredState"] != "remove":
-                slots.setdefault(task["ServiceID"], {})[task["Slot"]] = hostname
-        return slots
+            if has_started and task.get("Slot") and task["DesiredState"] != "remove":
+                latest.setdefault(task["ServiceID"], {})[task["Slot"]] = task
+        return latest
 
 
 def read_swarm(manager: Engine) -> DockerSwarm:
@@ -62,6 +76,7 @@ def read_swarm(manager: Engine) -> DockerSwarm:
         secrets=manager.get("/secrets"),
         services=services,
         tasks=manager.get("/tasks"),
+        has_autolock=manager.get("/swarm")["Spec"].get("EncryptionConfig", {}).get("AutoLockManagers", False),
     )
 
 
@@ -80,10 +95,11 @@ def stopped_state(service: Json) -> Json | None:
     return json.loads(label) if is_stopped else None
 
 
-def stop_service(manager: Engine, service: Json, slots: dict[int, str]) -> None:
+def stop_service(manager: Engine, swarm: DockerSwarm, service_id: str) -> None:
     """Scales a replicated service to 0. That removes its tasks, so a label keeps what they told."""
+    service = manager.get(f"/services/{service_id}")
     spec = service["Spec"]
-    label = json.dumps({"Replicas": spec["Mode"]["Replicated"]["Replicas"], "Slots": slots})
+    label = json.dumps({"Replicas": swarm.replicas_of(service), "Slots": swarm.slots_of(service)})
     labels = {**(spec.get("Labels") or {}), STOPPED_LABEL: label}
     manager.update("services", service, {**spec, "Labels": labels, "Mode": {"Replicated": {"Replicas": 0}}})
 

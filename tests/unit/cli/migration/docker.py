@@ -80,8 +80,10 @@ class Docker:
             status = {"NodeID": node["ID"], "NodeAddr": f"10.0.0.{host[-1]}", "LocalNodeState": "active"}
             status = status if host in self.members else {"NodeID": "", "LocalNodeState": "inactive"}
             return {"DockerRootDir": "/docker", "Swarm": {**status, "ControlAvailable": is_manager}}
-        if path in ("/containers/json", "/networks", "/swarm"):
+        if path in ("/containers/json", "/networks"):
             return []
+        if path == "/swarm":
+            return {"Spec": {}}
         if path == "/swarm/leave":
             return self._leave(host, is_manager, parse_qs(urlsplit(url).query)["force"] == ["1"])
         if not is_manager:

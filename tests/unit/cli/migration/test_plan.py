@@ -122,6 +122,16 @@ def test_a_job_does_not_run_again():
     assert (plan.specs.services, plan.changes) == ([], ["job db is left out, as it would run again"])
 
 
+def test_a_service_whose_tasks_have_completed_does_not_run_again():
+    service, task = a_docker_service("db"), a_docker_task("db", "a")
+    service["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "on-failure"}
+    task["Status"]["State"] = "complete"
+
+    plan = make_plan(a_docker_swarm([a_docker_node("a")], [service], [task]))
+
+    assert plan.specs.services[0].mode.replicated.replicas == 0 and "gets 0 replicas" in plan.changes[0]
+
+
 def test_what_the_swarm_would_refuse_is_known_without_one():
     swarm = a_docker_swarm(
         [], [a_docker_service("db", Preferences=[{"Spread": {"SpreadDescriptor": "x"}}])], []
