@@ -43,8 +43,11 @@ def is_last(swarm: DockerSwarm, plan: Plan, node: Json, joined: Collection[str])
     """Returns whether the node is Docker's only manager. Raises Refused if other hosts still need it."""
     if any(each["ID"] != node["ID"] and each.get("ManagerStatus") for each in swarm.nodes):
         return False
-    needed = {hostname_of(each) for each in swarm.nodes if each["Status"]["State"] != "down"}
-    remaining = needed.union(*plan.hosts.values()) - {hostname_of(node), *joined}
+    with_data = set[str]().union(*plan.hosts.values())
+    needed = (
+        each for each in swarm.nodes if each["Status"]["State"] != "down" or hostname_of(each) in with_data
+    )
+    remaining = set(map(hostname_of, needed)) - {hostname_of(node), *joined}
     if remaining:
         raise Refused(
             f"it is the last manager of Docker's swarm, so it moves last: first move "

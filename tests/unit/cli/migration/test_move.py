@@ -108,6 +108,19 @@ def test_dockers_last_manager_moves_last(servers, docker):
     assert "first move host1" in refusal(servers, docker, 3)
 
 
+def test_a_host_that_is_down_with_data_keeps_the_last_manager_until_it_is_removed(servers, docker):
+    docker.swarm.nodes.append(a_docker_node("host4", "worker", state="down"))
+    docker.swarm.tasks.append(a_docker_task("files", "host4", 3))
+    for line in (IMPORT, MOVE + "1", MOVE + "2"):
+        succeed(servers, line)
+    assert "first move host4" in refusal(servers, docker, 3)
+
+    docker.swarm.nodes.pop()
+
+    succeed(servers, MOVE + "3")
+    assert awaited_hosts(servers.cluster.service("files").spec) == {"host4"}
+
+
 def test_a_manager_stays_while_dockers_quorum_needs_it(servers, docker):
     succeed(servers, IMPORT)
     docker.swarm.nodes.append(a_docker_node("host4", state="down"))
