@@ -13,6 +13,7 @@ import argparse
 import ctypes
 import os
 import resource
+import shutil
 import socket
 import statistics
 import subprocess
@@ -143,6 +144,12 @@ def table(name: str, where: str, found: dict[str, list[float]], count: int, back
     return "\n".join(lines)
 
 
+def exit_without_namespaces() -> None:
+    """Ends the program with advice unless this user can make network namespaces."""
+    if os.geteuid() != 0 or shutil.which("ip") is None:
+        raise SystemExit("Not measured: network namespaces need root, and Debian's iproute2")
+
+
 def in_own_namespace(work: Callable[[], None]) -> None:
     """Runs it in a thread with a network namespace of its own, which ends with the thread."""
     failures: list[BaseException] = []
@@ -165,12 +172,12 @@ def in_own_namespace(work: Callable[[], None]) -> None:
 
 
 def run_inside(module: str, arguments: Sequence[str]) -> str:
-    """Runs a benchmark in Debian's stock kernel; returns what it printed."""
+    """Runs a benchmark in Debian's stock kernel; returns what it printed, or why it cannot run."""
     from tests.ipvs.qemu import OUT, Kernel, why_not
 
     reason = why_not()
     if reason is not None:
-        raise SystemExit(f"IPVS cannot be measured: {reason}")
+        return f"Not measured: IPVS: {reason}"
     kernel = Kernel()
     result = kernel.out / "result"
     command = [sys.executable, "-m", module, *arguments]
@@ -200,6 +207,7 @@ def main() -> None:
     parser.add_argument("--native", choices=_BALANCERS, default="nftables", help="which one to measure here")
     parser.add_argument("--inside", action="store_true", help="measure ipvs under QEMU as well")
     options = parser.parse_args()
+    exit_without_namespaces()
     where = "QEMU" if _RESULT in os.environ else "this kernel"
 
     def show() -> None:

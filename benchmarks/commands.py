@@ -17,7 +17,16 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
-from benchmarks.harness import Board, Report, any_engine, create, fresh_lab, run, service_spec
+from benchmarks.harness import (
+    Board,
+    Report,
+    any_engine,
+    create,
+    fresh_lab,
+    require_program,
+    run,
+    service_spec,
+)
 
 PEER = "docker ps"
 SHOWING = ("swarmlet service ls", "swarmlet node ls", "swarmlet, a word completed")
@@ -33,12 +42,17 @@ class Taken(NamedTuple):
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
     with any_engine() as missing:
+        with report.unless_missing(PEER):
+            require_program("docker", package="docker.io")
         if missing:
-            raise SystemExit(missing)
+            report.not_measured[PEER] = missing
+        has_peer = PEER not in report.not_measured
         async with fresh_lab(managers=1) as lab, Board(lab) as board:
             service_id = await create(lab, service_spec("web", ["none", "sleep", "1000"], replicas=REPLICAS))
             await board.until(lambda: len(board.running(service_id)) == REPLICAS)
-            found = await asyncio.to_thread(_take_turns, options.rounds, lab.live_managers()[0].host)
+            found = await asyncio.to_thread(
+                _take_turns, options.rounds, lab.live_managers()[0].host, has_peer
+            )
     medians = {
         what: Taken(*map(statistics.median, zip(*taken, strict=True))) for what, taken in found.items()
     }
@@ -46,14 +60,14 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         report.figure(f"{what}, elapsed", median.elapsed_seconds * 1000, unit="ms")
         report.figure(f"{what}, processor time", median.processor_seconds * 1000, unit="ms")
     for what, median in medians.items():
-        if what != PEER:
+        if has_peer and what != PEER:
             at_most = RATIO_MAX if what in SHOWING else None
             elapsed, processor = (mine / peer for mine, peer in zip(median, medians[PEER], strict=True))
             report.figure(f"{what} : {PEER}, elapsed", elapsed, at_most=at_most)
             report.figure(f"{what} : {PEER}, processor time", processor, at_most=at_most)
 
 
-def _take_turns(rounds: int, host: str) -> Mapping[str, Sequence[Taken]]:
+def _take_turns(rounds: int, host: str, has_peer: bool) -> Mapping[str, Sequence[Taken]]:
     program = str(Path(sys.executable).with_name("swarmlet"))
     environment = {**os.environ, "SWARMLET_HOST": host}
     # As after an installation: the first round writes what the interpreter compiled.
@@ -68,6 +82,8 @@ def _take_turns(rounds: int, host: str) -> Mapping[str, Sequence[Taken]]:
         "swarmlet, a word completed": ([program], {**environment, **key}),
         "swarmlet service scale -d": ([program, "service", "scale", "-d", f"web={REPLICAS}"], environment),
     }
+    if not has_peer:
+        commands = {what: command for what, command in commands.items() if not what.startswith("docker")}
     taken: defaultdict[str, list[Taken]] = defaultdict(list)
     for number in range(rounds + 1):
         for what, (words, variables) in commands.items():

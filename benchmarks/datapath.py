@@ -29,7 +29,7 @@ from benchmarks import datapath_peer
 from benchmarks.datapath_peer import QUESTION, SERVING, Way
 from benchmarks.harness import Board, Report, create, run, service_spec
 from benchmarks.overlay_lab import IMAGE, container_namespace, create_network, overlay_lab
-from benchmarks.peers.swarm import Host, PeerMissing, Swarm, fresh_swarm
+from benchmarks.peers.swarm import Host, Swarm, fresh_swarm
 from swarmlet.api import pb
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
@@ -142,10 +142,8 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         lab = await stack.enter_async_context(overlay_lab())
         ours, vip = await stack.enter_async_context(our_ends(lab))
         theirs: Ends | None = None
-        try:
+        with report.unless_missing("Docker Swarm"):
             theirs = await dockers_ends(await stack.enter_async_context(fresh_swarm()), image)
-        except PeerMissing as reason:
-            report.rows.append(("Docker's swarm", str(reason), "", "missing"))
         for ends in (ours, theirs):
             if ends is not None:
                 await stack.enter_async_context(serving(ends.server))

@@ -27,7 +27,7 @@ import aiohttp
 import structlog
 
 from benchmarks.harness import Report, fresh_lab, run, service_spec, until
-from benchmarks.peers.swarm import PeerMissing, Refused, Swarm, fresh_swarm
+from benchmarks.peers.swarm import Refused, Swarm, fresh_swarm
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, SwarmletError
 from swarmlet.lab.client import NodeClient, result_or_raise
@@ -151,13 +151,10 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 
 async def _swarm(stack: AsyncExitStack, options: argparse.Namespace, report: Report) -> Swarm | None:
-    if not options.docker_rounds:
-        return None
-    try:
-        return await stack.enter_async_context(fresh_swarm())
-    except PeerMissing as reason:
-        report.rows.append(("Docker's swarm mode was not measured", str(reason), "", ""))
-        return None
+    if options.docker_rounds:
+        with report.unless_missing("Docker Swarm"):
+            return await stack.enter_async_context(fresh_swarm())
+    return None
 
 
 def _shares(total: int, parts: int) -> list[int]:

@@ -21,9 +21,10 @@ from uuid import uuid4
 
 import structlog
 
-from benchmarks.harness import Report, fresh_lab, run
+from benchmarks.harness import Report, fresh_lab, require, run
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import partitions
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.raft.state import RaftSettings
@@ -49,6 +50,7 @@ class Calls:
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
+    require(partitions.require_cut)
     async with fresh_lab() as lab:
         await _cut_followers(lab, options, report)
         await _cut_leaders(lab, options, report)

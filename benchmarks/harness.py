@@ -2,6 +2,7 @@
 
 A measurement is a coroutine `measure(options, report)`; `run` gives it the command
 line, prints what it found and makes the exit status say whether all targets were met.
+A part whose peer or tool is missing is reported as not measured: `Report.unless_missing`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import contextlib
 import json
 import os
+import shutil
 import signal
 import statistics
 import tempfile
@@ -25,10 +27,12 @@ from uuid import uuid4
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.peers.swarm import PeerMissing
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab import cluster, containers, example
+from swarmlet.lab import hosts as lab_hosts
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.transport.ttrpc.blocking import CallFailed
@@ -41,6 +45,8 @@ CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.02
 WIDTH = 110
 """Of the report, in a terminal or not."""
+STATUS_MISSED, STATUS_INCOMPLETE = 1, 3
+"""Exit statuses: a target was missed; none was, but a part could not be measured."""
 
 
 @dataclass
@@ -51,6 +57,16 @@ class Report:
     rows: list[tuple[str, str, str, str]] = field(default_factory=list)
     figures: dict[str, float | int | list[float]] = field(default_factory=dict)
     met: bool = True
+    not_measured: dict[str, str] = field(default_factory=dict)
+    """The reason, by part."""
+
+    @contextmanager
+    def unless_missing(self, what: str) -> Iterator[None]:
+        """Ends the block if a peer or tool is missing, and reports `what` as not measured."""
+        try:
+            yield
+        except (PeerMissing, EngineMissing) as reason:
+            self.not_measured[what] = str(reason)
 
     def figure(
         self,
@@ -86,7 +102,10 @@ class Report:
             table.add_column(heading)
         for row in self.rows:
             table.add_row(*row)
-        Console(width=WIDTH).print(table)
+        if self.rows:
+            Console(width=WIDTH).print(table)
+        for what, reason in self.not_measured.items():
+            print(f"Not measured: {what}: {reason}")
 
 
 def run(
@@ -96,7 +115,7 @@ def run(
     *,
     runner: Callable[[Coroutine[object, object, None]], object] = asyncio.run,
 ) -> int:
-    """Runs one measurement from the command line; 0 when every target was met."""
+    """Runs one measurement from the command line; 0 when all was measured and every target met."""
     parser = parser or argparse.ArgumentParser(prog=f"python -m benchmarks.{name}")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     options = parser.parse_args()
@@ -107,15 +126,31 @@ def run(
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
 
     async def measured() -> None:
-        await measure(options, report)
+        with report.unless_missing(name):
+            await measure(options, report)
 
     runner(measured())
     report.show()
     if options.json is not None:
-        options.json.write_text(
-            json.dumps({"name": name, "met": report.met, "figures": report.figures}, indent=1)
-        )
-    return 0 if report.met else 1
+        found = {"name": name, "met": report.met, "figures": report.figures}
+        options.json.write_text(json.dumps({**found, "not_measured": report.not_measured}, indent=1))
+    if not report.met:
+        return STATUS_MISSED
+    return STATUS_INCOMPLETE if report.not_measured else 0
+
+
+def require_program(program: str, *, package: str) -> None:
+    """Raises PeerMissing unless the program is installed; `package` is Debian's."""
+    if shutil.which(program) is None:
+        raise PeerMissing(f"not installed: {program}; on Debian `apt-get install {package}`")
+
+
+def require(check: Callable[[], None]) -> None:
+    """Runs one of the lab's checks of this machine; raises PeerMissing with its advice."""
+    try:
+        check()
+    except SwarmletError as error:
+        raise PeerMissing(error.message) from error
 
 
 @asynccontextmanager
@@ -125,9 +160,12 @@ async def fresh_lab(
     """A lab in a temporary directory; nothing of it is left afterwards.
 
     `hosts`: each with an engine, and where SWARMLET_LAB_ROOT names one with that root file system.
+    Raises PeerMissing if this machine cannot make hosts.
     """
     named = os.environ.get("SWARMLET_LAB_ROOT")
     root = Path(named) if named and hosts else None
+    if hosts:
+        require(lambda: lab_hosts.require(engine=runtime == "docker" and root is None))
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-", dir="/tmp") as parent:
         directory = Path(parent) / "lab"
         made = await cluster.up(

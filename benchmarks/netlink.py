@@ -188,6 +188,7 @@ def main() -> None:
         balancers.in_own_namespace(partial(parts[options.only], found))
         print(json.dumps(found))
         return
+    balancers.exit_without_namespaces()
     baseline = [options.baseline.resolve()] if options.baseline else []
     for part in options.parts:
         if part.startswith("ipvs") and not Path("/proc/net/ip_vs").exists():

@@ -121,11 +121,12 @@ async def _kill_dockers(swarm: Swarm) -> Times:
 async def measure(options: argparse.Namespace, report: Report) -> None:
     for heartbeat in options.heartbeats:
         for name, side in (("Swarmlet", of_swarmlet), ("Docker Swarm", of_docker)):
-            downs, backs = zip(*await side(heartbeat, options.rounds), strict=True)
             has_target = side is of_swarmlet and heartbeat == 1
             title = f"{name}, heartbeat {heartbeat} s"
-            report.spread(f"{title}: seen as Down", downs, p50=4.0 if has_target else None)
-            report.spread(f"{title}: running elsewhere", backs, p50=6.0 if has_target else None)
+            with report.unless_missing(name):
+                downs, backs = zip(*await side(heartbeat, options.rounds), strict=True)
+                report.spread(f"{title}: seen as Down", downs, p50=4.0 if has_target else None)
+                report.spread(f"{title}: running elsewhere", backs, p50=6.0 if has_target else None)
 
 
 def main() -> int:

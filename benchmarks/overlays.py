@@ -19,6 +19,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 
+from benchmarks.balancers import exit_without_namespaces
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import OverlayPeer, OverlaySpec, Repairs
@@ -111,6 +112,7 @@ async def main() -> None:
     parser.add_argument("--networks", type=int, nargs="+", default=[1, 10])
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args()
+    exit_without_namespaces()
     for count in options.networks:
         with node() as host:
             overlays = Overlays(f"benchmark-{os.getpid()}", host=host)

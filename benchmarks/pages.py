@@ -18,10 +18,10 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from benchmarks.harness import Report, run
+from benchmarks.harness import Report, require_program, run
 from swarmlet.api import pb
 from swarmlet.store.tables import StoredObject
-from tests.browser.chromium import Page, a_browser
+from tests.browser.chromium import PROGRAM, Page, a_browser
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import updated, with_image
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
@@ -57,17 +57,19 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         async with _readers(pages, options.tabs):
             await _connected(pages, options.tabs)
             watched = await _share(options.seconds)
-            shown, reached = await _on_screen(pages, services[0])
+            with report.unless_missing("a change is on the screen"):
+                shown, reached = await _on_screen(pages, services[0])
+                report.spread("a change is on the screen", shown, p50=SCREEN_SECONDS_MAX)
+                # What the machine takes of that, whatever the page does.
+                report.spread("a call reaches the page", reached)
         report.figure("changes a second", options.changes)
         report.figure("of a processor, without tabs", alone)
         report.figure(f"of a processor, {options.tabs} tabs", watched)
         share = (watched - alone) / options.tabs
         report.figure("of a processor, each tab", share, at_most=SHARE_PER_TAB_MAX)
-        report.spread("a change is on the screen", shown, p50=SCREEN_SECONDS_MAX)
-        # What the machine takes of that, whatever the page does.
-        report.spread("a call reaches the page", reached)
         changing.cancel()
-    await _measure_logs(options, report)
+    with report.unless_missing("a page of logs"):
+        await _measure_logs(options, report)
 
 
 def _cluster(services: list[pb.Service], options: argparse.Namespace) -> Iterable[StoredObject]:
@@ -142,6 +144,7 @@ async def _on_screen(pages: Pages, service: pb.Service) -> tuple[list[float], li
     """Seconds from each change to the page that has it; and what a call takes to reach the page at all."""
     made = {}
     reached = []
+    require_program(PROGRAM or "chromium", package="chromium")
     async with a_browser() as browser:
         page = await browser.page()
         await page.go(f"{pages.origin}/login#{pages.authenticator.link(pb.AccessToken(name='reader'))}")
@@ -166,6 +169,7 @@ async def _on_screen(pages: Pages, service: pb.Service) -> tuple[list[float], li
 
 
 async def _measure_logs(options: argparse.Namespace, report: Report) -> None:
+    require_program(PROGRAM or "chromium", package="chromium")
     batch_seconds = Torrent.LINES / LINES_A_SECOND
     async with the_pages(a_service("web")) as pages, a_browser() as browser:
         # For longer than all that follows.

@@ -11,13 +11,12 @@ import argparse
 import asyncio
 import json
 import re
-import shutil
 import statistics
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.harness import Board, Report, create, persistently, run, service_spec
+from benchmarks.harness import Board, Report, create, persistently, require_program, run, service_spec
 from benchmarks.mesh_updates import PHASE_TIMEOUT_SECONDS, until_served
 from benchmarks.overlay_lab import create_network, overlay_lab
 from benchmarks.route_updates import NAME, use_lab_router
@@ -36,8 +35,7 @@ _TRAEFIK = (router_image.IMAGE, "--global.checkNewVersion=false", "--global.send
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
-    if shutil.which("wrk") is None:
-        raise SystemExit("this benchmark needs wrk: apt-get install wrk")
+    require_program("wrk", package="wrk")
     with tempfile.TemporaryDirectory() as directory:
         async with overlay_lab(workers=1) as lab, Board(lab) as board:
             await asyncio.to_thread(router_image.load, lab, traefik.program())

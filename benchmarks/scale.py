@@ -6,26 +6,34 @@ timers.
 
 Heartbeats are late by as much as the leader's event loop is late with what is due; what the
 machine itself made it wait, because others had the processors, is told apart.
+
+`--baseline 927326a` first runs that revision's own benchmark with the same sizes, and compares the
+leader's processor time.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import logging
+import subprocess
+import sys
 import tempfile
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from time import monotonic, process_time
+from typing import Any
 
 import psutil
 import structlog
 
 from benchmarks import published
-from benchmarks.harness import Report, run, service_spec
+from benchmarks.harness import Report, require_program, run, service_spec
 from benchmarks.leader import Leader, until
 from benchmarks.member import Clock
+from benchmarks.peers.swarm import PeerMissing
 from benchmarks.state50 import histogram, shown
 from swarmlet.api import pb
 from swarmlet.control.control import Control
@@ -40,6 +48,8 @@ IDLE_SHARE = 0.00005
 WAITING = (pb.TASK_STATE_NEW, pb.TASK_STATE_PENDING)
 CREATORS = 8
 CHANGES = 20
+PROCESSOR_TIMES = ("created and assigned, processor time", "then running, processor time")
+BASELINE_RATIO_MAX = 0.7
 
 
 def a_spec(number: int, replicas: int) -> pb.ServiceSpec:
@@ -113,7 +123,46 @@ async def timed(report: Report, what: str, work: Awaitable[object], *, at_most: 
     report.figure(f"{what}, processor time", process_time() - used, unit="s")
 
 
+def measure_baseline(options: argparse.Namespace) -> dict[str, Any]:
+    """Returns the figures of the revision `options.baseline`. Blocks; raises PeerMissing without it."""
+    require_program("git", package="git")
+    command = ["git", "-C", str(Path(__file__).parents[1]), "archive", options.baseline]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        raise PeerMissing(archive.stderr.decode().strip())
+    with tempfile.TemporaryDirectory(prefix="swarmlet-bench-") as checkout:
+        subprocess.run(["tar", "-x", "-C", checkout], input=archive.stdout, check=True)
+        found = Path(checkout, "figures.json")
+        command = [sys.executable, "-m", "benchmarks.scale", f"--json={found}"]
+        for name in ("nodes", "managers", "services", "tasks", "directory"):
+            command.append(f"--{name}={getattr(options, name)}")
+        subprocess.run(command + ["--grpc"] * options.grpc, cwd=checkout, check=False)
+        if not found.exists():
+            raise PeerMissing("its benchmark failed")
+        figures: dict[str, Any] = json.loads(found.read_text())["figures"]
+        return figures
+
+
 async def measure(options: argparse.Namespace, report: Report) -> None:
+    baseline = None
+    if options.baseline:
+        with report.unless_missing(options.baseline):
+            if options.part != "tasks":
+                raise PeerMissing("--baseline compares only --part tasks")
+            baseline = await asyncio.to_thread(measure_baseline, options)
+    await measure_here(options, report)
+    if baseline is not None:
+        here, before = (_processor_seconds(figures) for figures in (report.figures, baseline))
+        report.figure("until all run, processor time", here, unit="s")
+        report.figure(f"the same of {options.baseline}", before, unit="s")
+        report.figure("ratio of the processor times", here / before, at_most=BASELINE_RATIO_MAX)
+
+
+def _processor_seconds(figures: dict[str, Any]) -> float:
+    return float(sum(figures[name] for name in PROCESSOR_TIMES))
+
+
+async def measure_here(options: argparse.Namespace, report: Report) -> None:
     replicas = options.tasks // options.services
     total = replicas * options.services
     async with AsyncExitStack() as stack:
@@ -188,6 +237,7 @@ if __name__ == "__main__":
         action="store_true",
         help="of published services: with thousands of nodes, the process that stands for them falls behind",
     )
+    arguments.add_argument("--baseline", metavar="REVISION", help="of this repository, to compare with")
     arguments.add_argument("--grpc", action="store_true", help="sessions by gRPC in a swarm of any size")
     arguments.add_argument(
         "--directory", default="/tmp", help="for the leader's state; /dev/shm where others keep the disk busy"

@@ -25,7 +25,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         return
     with any_engine() as missing:
         if missing:
-            report.rows.append(("docker rm -f of a task", "not measured", missing, ""))
+            report.not_measured["docker rm -f of a task"] = missing
             return
         seconds = await _replacements("docker", options.rounds)
         report.spread("docker rm -f of a task: replacement running", seconds, p50=1.5, worst=1.5)

@@ -5,7 +5,7 @@ the leader's socket: gRPC for Swarmlet and etcd, HTTP for Docker's engine. The s
 take turns; a figure is the median of the turns, and p99 that of all calls. A write makes
 a config of 200 bytes or 4 KB; etcd, which has no such thing, puts a key of that size.
 
-Needs root, and Debian's docker.io, iptables, iproute2 and etcd-server.
+The peers need root, and Debian's docker.io, iptables, iproute2 and etcd-server.
 """
 
 from __future__ import annotations
@@ -81,20 +81,20 @@ class Turns:
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
-    turns = {(case, system): Turns() for case in CASES for system in (OURS, case.beside)}
     async with AsyncExitStack() as stack:
-        systems: dict[str, Write] = {
-            OURS: await _swarmlet(stack),
-            DOCKER: await _docker(stack),
-            ETCD: (await stack.enter_async_context(fresh_etcd())).put,
-        }
+        systems: dict[str, Write] = {OURS: await _swarmlet(stack)}
+        with report.unless_missing(DOCKER):
+            systems[DOCKER] = await _docker(stack)
+        with report.unless_missing(ETCD):
+            systems[ETCD] = (await stack.enter_async_context(fresh_etcd())).put
+        turns = {(case, each): Turns() for case in CASES for each in (OURS, case.beside) if each in systems}
         names = (f"w{number}" for number in count())
         for _ in range(options.rounds):
             for case, system in turns:
                 await asyncio.sleep(SETTLE_SECONDS)
                 await _turn(systems[system], case, names, turns[case, system])
     for case in CASES:
-        _print_figures(report, case, turns[case, OURS], turns[case, case.beside])
+        _print_figures(report, case, turns[case, OURS], turns.get((case, case.beside)))
 
 
 async def _swarmlet(stack: AsyncExitStack) -> Write:
@@ -150,18 +150,21 @@ async def _turn(write: Write, case: Case, names: Iterator[str], turns: Turns) ->
     turns.per_second.append(case.writes / (perf_counter() - began))
 
 
-def _print_figures(report: Report, case: Case, ours: Turns, theirs: Turns) -> None:
+def _print_figures(report: Report, case: Case, ours: Turns, theirs: Turns | None) -> None:
     is_target = case.beside == DOCKER
     for system, turns in ((OURS, ours), (case.beside, theirs)):
+        if turns is None:
+            continue
         report.figure(f"{case}: {system}", turns.rate, unit="/s")
         report.figure(f"{case}: {system}, p50", turns.p50 * 1e3, unit="ms")
-        bound = theirs.p99 * 1e3 if is_target and system == OURS else None
+        bound = theirs.p99 * 1e3 if theirs and is_target and system == OURS else None
         report.figure(f"{case}: {system}, p99", turns.p99 * 1e3, unit="ms", at_most=bound)
-    report.figure(
-        f"{case}: writes per second, {OURS} / {case.beside}",
-        ours.rate / theirs.rate,
-        at_least=RATIO_MIN if is_target else None,
-    )
+    if theirs is not None:
+        report.figure(
+            f"{case}: writes per second, {OURS} / {case.beside}",
+            ours.rate / theirs.rate,
+            at_least=RATIO_MIN if is_target else None,
+        )
 
 
 def main() -> int:

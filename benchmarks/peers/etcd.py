@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator
@@ -17,7 +16,7 @@ from typing import IO, Any
 import aiohttp
 import grpc.aio
 
-from benchmarks.peers.swarm import PeerMissing
+from benchmarks.harness import require_program
 
 START_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.1
@@ -90,8 +89,7 @@ class Etcd:
 @contextlib.asynccontextmanager
 async def fresh_etcd() -> AsyncIterator[Etcd]:
     """A new cluster that is gone when the context ends. Raises PeerMissing with the reason."""
-    if shutil.which("etcd") is None:
-        raise PeerMissing("there is no etcd; install Debian's etcd-server")
+    require_program("etcd", package="etcd-server")
     with tempfile.TemporaryDirectory(prefix="swarmlet-etcd-", dir="/tmp") as directory:
         etcd = Etcd(Path(directory))
         try:

@@ -31,7 +31,7 @@ _API = "http://engine"
 
 
 class PeerMissing(Exception):
-    """Why the peer cannot be set up here."""
+    """Why a peer, or a tool that a measurement needs, cannot be used here."""
 
 
 class Refused(Exception):

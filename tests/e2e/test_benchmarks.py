@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+
+from benchmarks.harness import STATUS_INCOMPLETE
 
 
 def test_the_scale_benchmark_creates_and_changes_services(tmp_path: Path) -> None:
@@ -21,6 +25,21 @@ def test_no_snapshot_makes_the_managers_elect_a_leader(tmp_path: Path) -> None:
     measured = figures(tmp_path, "state50", "--bytes", str(1 << 20))
 
     assert measured["elections meanwhile"] == 0
+
+
+def test_a_benchmark_names_its_missing_peers_and_measures_the_rest(tmp_path: Path) -> None:
+    found = tmp_path / "figures.json"
+    command = [sys.executable, "-m", "benchmarks.commands", "--rounds", "1", "--json", str(found)]
+    sleep = shutil.which("sleep")
+    assert sleep is not None
+    (tmp_path / "sleep").symlink_to(sleep)
+    environment = {**os.environ, "PATH": str(tmp_path), "DOCKER_HOST": f"unix://{tmp_path}/none.sock"}
+
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+    assert done.returncode == STATUS_INCOMPLETE, done.stderr
+    assert "Not measured: docker ps: " in done.stdout
+    assert json.loads(found.read_text())["figures"]["swarmlet service ls, elapsed"] > 0
 
 
 def figures(directory: Path, benchmark: str, *size: str) -> dict[str, Any]:
