@@ -88,6 +88,8 @@ def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
     What an ingress port is published as, and that one is published no more, is the business of the
     nodes, and so are the names of routes; a port in host mode belongs to the container.
     """
+    if own == desired:
+        return True
     if desired.routes and not target_ports(desired.routes) <= target_ports(own.routes):
         return False
     return _targets(desired) <= _targets(own) and _on_host(desired) == _on_host(own)

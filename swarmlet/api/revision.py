@@ -24,7 +24,8 @@ class Revision:
     """What the tasks of a service should look like now; made per plan, remembers comparisons."""
 
     def __init__(self, service: pb.Service, node_of: Callable[[str], pb.Node | None]) -> None:
-        self._service = service
+        self._template = service.spec.task_template
+        self._endpoint = service.spec.endpoint_spec
         self._node_of = node_of
         self._verdicts: dict[bytes, tuple[bool, bool]] = {}
 
@@ -34,13 +35,13 @@ class Revision:
         Not so when only the placement changed and the task's node satisfies the new one, or when its own
         ports serve all that is published now.
         """
-        template = self._service.spec.task_template
+        template = self._template
         if task.spec != template:
             differs, only_in_placement = self._compare(task.spec, template)
             node = self._node_of(task.node_id) if only_in_placement and task.node_id else None
             if differs and (node is None or not node_matches(template.placement.constraints, node)):
                 return True
-        desired = self._service.spec.endpoint_spec
+        desired = self._endpoint
         return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
 
     def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:

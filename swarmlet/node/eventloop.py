@@ -17,8 +17,8 @@ import uvloop
 from swarmlet.node.memory import tune_allocator
 
 _SWITCH_SECONDS = 0.001
-_THRESHOLDS = (700, 1, 3)
-"""Lower than the defaults, since objects that have survived a collection are not examined again."""
+_THRESHOLDS = (5000, 1, 3)
+"""Most of a transaction's objects are gone before a collection. Those that survive are not examined again."""
 _THAW_SECONDS = 6 * 3600.0
 _THAW_GROWTH = 1.5
 

@@ -10,12 +10,14 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Protocol
+from typing import Any, Protocol
 
 import structlog
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, SwarmletError
@@ -23,7 +25,7 @@ from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
 from swarmlet.store.authors import acting_as
 from swarmlet.store.snapshot import Restoring, encoded_state
-from swarmlet.store.tables import REFERENCES, Tables, unwrap
+from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, unwrap
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.transaction import CHANGES_MAX, Unit
 from swarmlet.store.transaction import Transaction as Transaction  # for callers of `update` and `batch`
@@ -45,6 +47,25 @@ class Proposer(Protocol):
 
         Raises Unavailable or NotLeader (not done) or UnknownOutcome.
         """
+
+
+@dataclass(slots=True)
+class _Write:
+    """One change of a committed entry, unpacked once for all checks."""
+
+    kind: pb.ChangeKind.ValueType
+    expected_version: int
+    table: Table[Any]
+    id: str
+    value: StoredObject
+    old: StoredObject | None
+    """The object before the entry."""
+
+    @classmethod
+    def of(cls, change: pb.StoreChange, view: Tables) -> _Write:
+        value = unwrap(change.object)
+        table, object_id = view.table_for(value), value.id
+        return cls(change.kind, change.expected_version, table, object_id, value, table.get(object_id))
 
 
 class Store:
@@ -219,14 +240,15 @@ class Store:
         transaction = pb.Transaction.FromString(data)
         if transaction.operation_id in self._operations:
             return None
+        writes = [_Write.of(change, self.view) for change in transaction.changes]
         try:
-            self._check(transaction)
+            self._check(writes)
         except SwarmletError as error:
             return error
-        for change in transaction.changes:
-            if change.object.HasField("cluster"):
-                require_level(change.object.cluster.feature_level, self._feature_level)
-        applied = [self._apply_change(index, transaction, change) for change in transaction.changes]
+        for write in writes:
+            if isinstance(write.value, pb.Cluster):
+                require_level(write.value.feature_level, self._feature_level)
+        applied = [self._apply_write(index, transaction.time, write) for write in writes]
         self.view.history.apply(index, transaction)
         self._remember(transaction.operation_id, index)
         for listener in self._listeners:
@@ -238,36 +260,33 @@ class Store:
                 listener.overflow()
         return None
 
-    def _check(self, transaction: pb.Transaction) -> None:
+    def _check(self, writes: list[_Write]) -> None:
         """Raises the error for which the transaction as a whole cannot be applied now."""
         changed: set[tuple[str, str]] = set()
-        for change in transaction.changes:
-            value = unwrap(change.object)
-            table = self.view.table_for(value)
-            if (table.kind, value.id) in changed:
-                raise Conflict(f"{table.kind} {value.id} is changed twice in one transaction")
-            changed.add((table.kind, value.id))
-            current = table.get(value.id)
-            if change.kind == pb.CHANGE_KIND_CREATE:
-                if current is not None:
-                    raise AlreadyExists(f"{table.kind} {value.id} already exists")
-            elif current is None or current.version.index != change.expected_version:
+        for write in writes:
+            kind, old = write.table.kind, write.old
+            if (kind, write.id) in changed:
+                raise Conflict(f"{kind} {write.id} is changed twice in one transaction")
+            changed.add((kind, write.id))
+            if write.kind == pb.CHANGE_KIND_CREATE:
+                if old is not None:
+                    raise AlreadyExists(f"{kind} {write.id} already exists")
+            elif old is None or old.version.index != write.expected_version:
                 raise Conflict("update out of sequence")
-        self._check_names(transaction, changed)
-        self._check_references(transaction)
-        self._check_nodes(transaction)
+        self._check_names(writes, changed)
+        self._check_references(writes)
+        self._check_nodes(writes)
 
-    def _check_names(self, transaction: pb.Transaction, changed: set[tuple[str, str]]) -> None:
+    def _check_names(self, writes: list[_Write], changed: set[tuple[str, str]]) -> None:
         """Raises AlreadyExists unless names are unique after the transaction.
 
         Within it they may pass from one object to another.
         """
         given: set[tuple[str, str]] = set()
-        for change in transaction.changes:
-            value = unwrap(change.object)
-            table = self.view.table_for(value)
-            name = table.unique_name(value)
-            if change.kind == pb.CHANGE_KIND_DELETE or not name:
+        for write in writes:
+            table = write.table
+            name = table.unique_name(write.value)
+            if write.kind == pb.CHANGE_KIND_DELETE or not name:
                 continue
             holder = table.by_name(name)
             is_held = holder is not None and (table.kind, holder.id) not in changed
@@ -275,7 +294,7 @@ class Store:
                 raise table.name_taken(name)
             given.add((table.kind, name))
 
-    def _check_references(self, transaction: pb.Transaction) -> None:
+    def _check_references(self, writes: list[_Write]) -> None:
         """Refuses to remove an object that another transaction has just begun to use, and the reverse.
 
         Both were valid for the state that they read. The second is made again, and then fails with a reason.
@@ -284,13 +303,12 @@ class Store:
         written: dict[str, pb.Service | None] = {}
         removed: dict[str, set[object]] = {kind: set() for kind in REFERENCES}
         there: dict[str, set[object]] = {kind: set() for kind in REFERENCES}
-        for change in transaction.changes:
-            value = unwrap(change.object)
-            is_gone = change.kind == pb.CHANGE_KIND_DELETE
-            if isinstance(value, pb.Service):
-                written[value.id] = None if is_gone else value
-            elif (kind := self.view.table_for(value).kind) in REFERENCES:
-                (removed if is_gone else there)[kind].add(value.id)
+        for write in writes:
+            is_gone = write.kind == pb.CHANGE_KIND_DELETE
+            if isinstance(write.value, pb.Service):
+                written[write.id] = None if is_gone else write.value
+            elif (kind := write.table.kind) in REFERENCES:
+                (removed if is_gone else there)[kind].add(write.id)
         for kind in REFERENCES:
             for key in removed[kind]:
                 if any(user.id not in written for user in services.find(kind, key)):
@@ -303,31 +321,27 @@ class Store:
                     if key in removed[kind] or known.get(str(key)) is None:
                         raise Conflict(f"{kind} {key} no longer exists")
 
-    def _check_nodes(self, transaction: pb.Transaction) -> None:
+    def _check_nodes(self, writes: list[_Write]) -> None:
         """Refuses to assign a task to a node that another transaction has just removed."""
-        values = [unwrap(c.object) for c in transaction.changes if c.kind != pb.CHANGE_KIND_DELETE]
-        added = {value.id for value in values if isinstance(value, pb.Node)}
-        for task in values:
-            if not isinstance(task, pb.Task) or not task.node_id or task.node_id in added:
-                continue
-            old = self.view.tasks.get(task.id)
-            is_given = old is not None and old.node_id != task.node_id
-            if is_given and self.view.nodes.get(task.node_id) is None:
-                raise Conflict(f"node {task.node_id} no longer exists")
+        nodes = self.view.nodes
+        added = {w.id for w in writes if w.table is nodes and w.kind != pb.CHANGE_KIND_DELETE}
+        for write in writes:
+            task, old = write.value, write.old
+            if write.kind != pb.CHANGE_KIND_DELETE and isinstance(task, pb.Task) and isinstance(old, pb.Task):
+                node_id = task.node_id
+                if node_id not in ("", old.node_id) and node_id not in added and nodes.get(node_id) is None:
+                    raise Conflict(f"node {node_id} no longer exists")
 
-    def _apply_change(self, index: int, transaction: pb.Transaction, change: pb.StoreChange) -> Change:
-        wrapped = unwrap(change.object)
-        table = self.view.table_for(wrapped)
-        if change.kind == pb.CHANGE_KIND_DELETE:
-            return Change(change.kind, index, table.remove(wrapped.id), None, transaction.time)
+    def _apply_write(self, index: int, time: Timestamp, write: _Write) -> Change:
+        if write.kind == pb.CHANGE_KIND_DELETE:
+            return Change(write.kind, index, write.table.remove(write.id), None, time)
         # A part of a message would keep the whole message in memory.
-        value = deepcopy(wrapped)
-        old = table.get(value.id)
+        value = deepcopy(write.value)
         value.version.index = index
-        value.created_at.CopyFrom(transaction.time if old is None else old.created_at)
-        value.updated_at.CopyFrom(transaction.time)
-        table.put(value)
-        return Change(change.kind, index, old, value, transaction.time)
+        value.created_at.CopyFrom(time if write.old is None else write.old.created_at)
+        value.updated_at.CopyFrom(time)
+        write.table.put(value)
+        return Change(write.kind, index, write.old, value, time)
 
     def _remember(self, operation_id: str, index: int) -> None:
         if not operation_id:

@@ -83,6 +83,8 @@ class Table(Generic[T]):
         self._by_name: dict[str, str] = {}
         # Inner dicts are ordered sets of ids.
         self._by_key: dict[str, dict[object, dict[str, None]]] = {name: {} for name in self._key_functions}
+        # Reading an object's keys again would be half the cost of replacing it.
+        self._keys_by_id: dict[str, dict[str, tuple[object, ...]]] = {}
         self._revisions: dict[str, dict[object, int]] = {name: {} for name in followed}
         self._specs_since: dict[str, int] | None = {} if dates_specs else None
 
@@ -143,25 +145,27 @@ class Table(Generic[T]):
 
     def put(self, value: T) -> None:
         """Adds or replaces. Names are not checked: within a transaction they may pass from one to another."""
-        old = self._by_id.get(value.id)
-        self._by_id[value.id] = value
+        object_id = value.id
+        old = self._by_id.get(object_id)
+        self._by_id[object_id] = value
         if self._specs_since is not None and (old is None or old.spec != value.spec):
-            self._specs_since[value.id] = value.version.index
+            self._specs_since[object_id] = value.version.index
         if old is not None:
             self._forget_name(old)
         name = self.unique_name(value)
         if name:
-            self._by_name[name] = value.id
-        for index, keys in self._key_functions.items():
-            before = list(keys(old)) if old is not None else []
-            after = list(keys(value))
+            self._by_name[name] = object_id
+        indexed = self._keys_by_id.setdefault(object_id, {})
+        for index, keys_of in self._key_functions.items():
+            before, after = indexed.get(index, ()), tuple(keys_of(value))
             if before != after:
-                kept = set(after)
-                self._unindex(index, value.id, (key for key in before if key not in kept))
+                indexed[index] = after
+                self._unindex(index, object_id, set(before).difference(after))
                 for key in after:
-                    self._by_key[index].setdefault(key, {})[value.id] = None
-            if index in self._revisions:
-                self._revisions[index].update(dict.fromkeys(after, next(_revisions)))
+                    self._by_key[index].setdefault(key, {})[object_id] = None
+        for index, revisions in self._revisions.items():
+            for key in indexed.get(index, ()):
+                revisions[key] = next(_revisions)
 
     def remove(self, object_id: str) -> T | None:
         old = self._by_id.pop(object_id, None)
@@ -169,8 +173,8 @@ class Table(Generic[T]):
             self._forget_name(old)
             if self._specs_since is not None:
                 del self._specs_since[object_id]
-            for index, keys in self._key_functions.items():
-                self._unindex(index, object_id, keys(old))
+            for index, keys in self._keys_by_id.pop(object_id).items():
+                self._unindex(index, object_id, set(keys))
         return old
 
     def exchange(self, other: Table[T]) -> None:
@@ -178,6 +182,7 @@ class Table(Generic[T]):
         self._by_id, other._by_id = other._by_id, self._by_id
         self._by_name, other._by_name = other._by_name, self._by_name
         self._by_key, other._by_key = other._by_key, self._by_key
+        self._keys_by_id, other._keys_by_id = other._keys_by_id, self._keys_by_id
         self._revisions, other._revisions = other._revisions, self._revisions
         self._specs_since, other._specs_since = other._specs_since, self._specs_since
 
@@ -185,6 +190,7 @@ class Table(Generic[T]):
         """Frees up to `count` objects of a table that is no longer used; returns False when it is empty."""
         for _ in range(min(count, len(self._by_id))):
             self._by_id.popitem()
+            self._keys_by_id.popitem()
         return bool(self._by_id)
 
     def indexes_unlike(self, other: Table[T]) -> list[str]:
@@ -198,8 +204,8 @@ class Table(Generic[T]):
         if self._by_name.get(name) == old.id:
             del self._by_name[name]
 
-    def _unindex(self, index: str, object_id: str, keys: Iterable[object]) -> None:
-        for key in dict.fromkeys(keys):
+    def _unindex(self, index: str, object_id: str, keys: set[object]) -> None:
+        for key in keys:
             ids = self._by_key[index][key]
             del ids[object_id]
             if not ids:
@@ -395,6 +401,8 @@ def slot_key(task: pb.Task) -> SlotKey:
 
 def volumes_of(task: pb.Task) -> frozenset[str]:
     """The volumes that the task may write to, and that another task may mount too."""
+    if not has_mounts(task):
+        return frozenset()
     return frozenset((*_written_by(task, pb.MOUNT_TYPE_VOLUME), *(v.name for v in task.unnamed_volumes)))
 
 
@@ -413,13 +421,13 @@ def _written_by(task: pb.Task, kind: pb.MountType.ValueType) -> Iterator[str]:
 
 def _networks_of_task(task: pb.Task) -> list[str]:
     """The networks that the task has, or may still have, a place on."""
-    if is_terminal(task.status.state):
+    if not task.networks_attachments or is_terminal(task.status.state):
         return []
     return [attachment.network.id for attachment in task.networks_attachments]
 
 
 def _addresses_of_task(task: pb.Task) -> list[tuple[str, str]]:
-    if is_terminal(task.status.state):
+    if not task.networks_attachments or is_terminal(task.status.state):
         return []
     return [
         (attachment.network.id, address)

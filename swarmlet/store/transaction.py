@@ -17,7 +17,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, NotFound
 from swarmlet.store.authors import current_author
 from swarmlet.store.tables import KINDS, SlotKey, StoredObject, T, Tables, kind_of, slot_key, unwrap
 
-CHANGES_MAX = 24
+CHANGES_MAX = 48
 """Changes in one transaction: each keeps the event loop busy for some 100 µs, on every manager."""
 TRANSACTION_BYTES_MAX = 1_500_000
 """Size of one encoded transaction (SwarmKit's MaxTransactionBytes)."""
@@ -72,13 +72,14 @@ class Transaction:
 
         Raises NotFound, Conflict when it changed since, AlreadyExists for a taken name.
         """
-        current = self.get(type(value), value.id)
+        key = type(value), value.id
+        current = self.get(*key)
         if current is None:
             raise NotFound(f"{kind_of(value)} {value.id} not found")
         if current.version.index != value.version.index:
             raise Conflict("update out of sequence")
         self._check_name(value)
-        pending = self._changes.get((type(value), value.id))
+        pending = self._changes.get(key)
         if pending is None:
             self._record(pb.CHANGE_KIND_UPDATE, value, expected_version=value.version.index)
         else:
@@ -120,6 +121,8 @@ class Transaction:
 
     def try_unit(self, unit: Unit) -> bool:
         """Runs a unit of a batch; False, with nothing changed, when it no longer fits this transaction."""
+        if len(self._changes) >= CHANGES_MAX:
+            return False
         self._undo.clear()
         is_first = not self._changes
         try:
@@ -156,8 +159,9 @@ class Transaction:
     def _record(self, kind: pb.ChangeKind.ValueType, value: StoredObject, expected_version: int) -> None:
         change = pb.StoreChange(kind=kind, expected_version=expected_version)
         getattr(change.object, kind_of(value)).CopyFrom(value)
-        self._set((type(value), value.id), change)
-        self._authors[type(value), value.id] = current_author()
+        key = type(value), value.id
+        self._set(key, change)
+        self._authors[key] = current_author()
 
     def _set(self, key: _Key, change: pb.StoreChange | None) -> None:
         before = self._changes.get(key)

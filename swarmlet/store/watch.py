@@ -29,14 +29,14 @@ class Change:
     new: StoredObject | None
     time: Timestamp = field(default_factory=Timestamp)
     """By the clock of the manager that proposed it; the same on every manager."""
+    current: StoredObject = field(init=False, repr=False, compare=False)
+    """The object as it is, or as it last was. Every listener reads it."""
 
-    @property
-    def current(self) -> StoredObject:
-        """The object as it is, or as it last was."""
+    def __post_init__(self) -> None:
         value = self.new if self.new is not None else self.old
         if value is None:
             raise ValueError("a change without an object")
-        return value
+        object.__setattr__(self, "current", value)
 
     def differs(self, facts: Callable[[Any], object]) -> bool:
         """Whether `facts` of the object has changed; an object that does not exist counts as None."""
@@ -85,7 +85,7 @@ class Watcher:
         """Queues what is wanted."""
         if self._overflowed:
             return
-        self._pending.extend(c for c in changes if self._wanted is None or self._wanted(c))
+        self._pending.extend(filter(self._wanted, changes))
         if len(self._pending) > QUEUE_CHANGES_MAX:
             self.overflow()
         elif self._pending:

@@ -39,4 +39,4 @@ class TaskMetrics:
 
 def _seconds(start: Timestamp, end: Timestamp) -> float:
     """Returns the seconds between two times, at least 0: managers' clocks may differ a little."""
-    return max(0.0, (end.ToNanoseconds() - start.ToNanoseconds()) / 1e9)
+    return max(0.0, end.seconds - start.seconds + (end.nanos - start.nanos) / 1e9)

@@ -291,10 +291,7 @@ class Session:
             self._ack_due = False
             due.append((HEARTBEAT_ACK,))
         confirmations, self._confirmations = self._confirmations, []
-        due.extend(
-            (pb.ManagerMessage(confirmation=pb.StatusConfirmation(sequence=sequence)).SerializeToString(),)
-            for sequence in confirmations
-        )
+        due.extend((_confirmation(sequence),) for sequence in confirmations)
         if self._complete_due:
             due.extend(self._complete())
         elif self._difference_due:
@@ -423,6 +420,8 @@ class Session:
         view = self._source.store.view
         self._router.note(task)
         container = task.spec.container_spec
+        if not container.secrets and not container.configs:
+            return
         new_secrets = _with_user(self._secret_users, task.id, [each.secret_id for each in container.secrets])
         new_configs = _with_user(self._config_users, task.id, [each.config_id for each in container.configs])
         assignments.secrets.extend(filter(None, map(view.secrets.get, new_secrets)))
@@ -438,6 +437,11 @@ class Session:
 def _versioned(version: int) -> bytes:
     """Returns the serialised head of assignments that contain only changes for all nodes."""
     return pb.ManagerMessage(assignments=pb.Assignments(version=version)).SerializeToString()
+
+
+@functools.lru_cache(maxsize=1_000)
+def _confirmation(sequence: int) -> bytes:
+    return pb.ManagerMessage(confirmation=pb.StatusConfirmation(sequence=sequence)).SerializeToString()
 
 
 def _split_off_payloads(assignments: pb.Assignments) -> list[pb.Assignments]:

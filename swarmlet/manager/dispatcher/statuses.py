@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import TypeGuard
+from typing import NamedTuple, TypeGuard
 
 import structlog
 
@@ -35,8 +34,7 @@ REPORTS_AT_A_TIME = 100
 log = structlog.get_logger(__name__)
 
 
-@dataclass(frozen=True)
-class Report:
+class Report(NamedTuple):
     node_id: str
     updates: Sequence[pb.TaskStatusUpdate]
     confirm: Callable[[], None]
@@ -85,6 +83,8 @@ class StatusWriter:
     async def _commit_all(self, reports: list[Report]) -> list[Report]:
         """Commits the reports in batches, so that the event loop is not blocked. Returns those to retry."""
         waiting: list[Report] = []
+        # A node's reports stay in order, but come together: only the latest status of a task is stored.
+        reports.sort(key=lambda report: report.node_id)
         for start in range(0, len(reports), REPORTS_AT_A_TIME):
             some = reports[start : start + REPORTS_AT_A_TIME]
             try:

@@ -29,6 +29,8 @@ NETWORK_REPORT_BYTES_MAX = 1 << 20
 RESPONSE_BYTES_MAX = 2 << 20
 """One message of an answer to a manager's call."""
 
+_TASK_STATES = frozenset(pb.TaskState.values())
+
 
 def check_hello(hello: pb.Hello) -> None:
     """Raises InvalidArgument if the address, boot id or description is beyond its limits."""
@@ -78,7 +80,7 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
     known = []
     for update in report.updates:
         task, status = tasks.get(update.task_id), update.status
-        if task is None or status.state not in pb.TaskState.values():
+        if task is None or status.state not in _TASK_STATES:
             continue
         status.message = status.message[:TEXT_LENGTH_MAX]
         status.err = status.err[:TEXT_LENGTH_MAX]

@@ -5,14 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.revision import Revision, is_held_back
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import restart
-from swarmlet.manager.orchestrator.tasks import NodeFit, age_order, is_over, mode_of, node_fit_of, time_of
-from swarmlet.store.tables import Tables
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    age_order,
+    is_over,
+    mode_of,
+    node_fit_for,
+    node_fit_of,
+    time_of,
+)
+from swarmlet.store.tables import Tables, data_of
 
 SETTLE = timedelta(seconds=2)
 """How long a new task runs, at least, before the one that it replaces is given up.
@@ -41,20 +50,15 @@ class PlanContext:
         self.update_config = _update_config(service)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
-        self._node_fits: dict[str, NodeFit] = {}
+        self._constraints = service.spec.task_template.placement.constraints
+        self._endpoint = service.spec.endpoint_spec
 
     def node_fit(self, task: pb.Task) -> NodeFit:
         own = task.spec.placement.constraints
-        desired = self.service.spec.task_template.placement.constraints
-        if own and (own == desired or self.revision.is_outdated(task)):
+        if own and (own == self._constraints or self.revision.is_outdated(task)):
             return node_fit_of(task, self.view.nodes.get)
         # Else the node meets what the service requires now; the task's own constraints no longer matter.
-        fit = self._node_fits.get(task.node_id)
-        if fit is None:
-            placed = pb.Task(node_id=task.node_id)
-            placed.endpoint.spec.is_router = self.service.spec.endpoint_spec.is_router
-            fit = self._node_fits[task.node_id] = node_fit_of(placed, self.view.nodes.get)
-        return fit
+        return node_fit_for(task.node_id, self._endpoint, self.view.nodes.get)
 
     def is_healthy(self, task: pb.Task) -> bool:
         """Whether the task runs, or can be expected to."""
@@ -81,6 +85,11 @@ class PlanContext:
     def canary_wait(self) -> timedelta:
         return restart.nanoseconds(self.service.spec.canary.wait_ns)
 
+    @cached_property
+    def data(self) -> frozenset[str]:
+        """The volumes and directories that a new task may write to."""
+        return data_of(pb.Task(spec=self.service.spec.task_template))
+
     def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
         """Returns the tasks of removed services that are still stopping and have one of the volumes."""
         users = [task for volume in volumes for task in self.view.tasks.find("volume", volume)]
@@ -98,7 +107,7 @@ def _update_config(service: pb.Service) -> pb.UpdateConfig:
     return pb.UpdateConfig(parallelism=1)
 
 
-@dataclass
+@dataclass(slots=True)
 class SlotTasks:
     """A slot's tasks, sorted by their part in it."""
 
@@ -123,7 +132,7 @@ def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
 
     The best of each kind comes first.
     """
-    slot = SlotTasks(sorted(tasks, key=age_order))
+    slot = SlotTasks(sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks))
     for task in slot.tasks:
         if is_desired_up(task):
             (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)

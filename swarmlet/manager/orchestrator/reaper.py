@@ -107,6 +107,9 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     if service is None:
         removable = (t for t in tasks if _is_over(t) or t.desired_state < pb.TASK_STATE_REMOVE)
         return [_remove(task.id, now) for task in removable]
+    if len(tasks) == 1 and is_desired_up(tasks[0]):
+        # A slot's first task: there is no history yet.
+        return []
     runs = runs_of(service.job_status)
     forgotten = [t for t in tasks if t.desired_state == pb.TASK_STATE_REMOVE and _is_over(t)]
     history = [

@@ -34,6 +34,8 @@ LEAVE_WAIT_MAX = timedelta(minutes=2)
 
 def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
     """The task that the slot is to have, and the one that may serve until then. One must be wanted up."""
+    if len(slot.current) == 1 and not slot.outdated:
+        return slot.current[0], None
     for task in slot.current:
         moving = next((other for other in slot.current if task.moves_from == other.id), None)
         if moving is not None:

@@ -50,16 +50,16 @@ class ServiceController:
 
     def keys(self, change: Change) -> Iterable[Key]:
         old, value = change.old, change.current
-        if isinstance(value, pb.Service):
+        if isinstance(value, pb.Task):
+            if self.is_own(value) and value.service_id and change.differs(_slot_inputs):
+                yield value.service_id
+            has_left = change.new is None or not is_occupying(value)
+            if has_left and isinstance(old, pb.Task) and is_occupying(old):
+                yield from (("volume", volume) for volume in data_of(old))
+        elif isinstance(value, pb.Service):
             yield value.id
         elif isinstance(value, pb.Node) and change.differs(_placement_inputs):
             yield ("node", value.id)
-        elif isinstance(value, pb.Task):
-            if value.service_id and self.is_own(value) and change.differs(_slot_inputs):
-                yield value.service_id
-            is_there = change.new is not None and is_occupying(value)
-            if isinstance(old, pb.Task) and is_occupying(old) and not is_there:
-                yield from (("volume", volume) for volume in data_of(old))
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [service.id for service in view.services if mode_of(service) in self.modes]

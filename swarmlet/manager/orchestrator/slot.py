@@ -238,7 +238,7 @@ def fill(
     if run is not None and run not in runs_of(service.job_status):
         return
     like = stable_for(service, tasks) if is_held_back(service) else None
-    data = data_of(pb.Task(spec=s.service.spec.task_template) if like is None else like)
+    data = s.data if like is None else data_of(like)
     has_to_wait = any(map(is_occupying, tasks)) or bool(s.leftovers(data))
     task = new_task(
         tx, service, slot=number, node_id=node_id, has_to_wait=has_to_wait, like=like, run=run, now=s.now

@@ -53,14 +53,19 @@ def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
 
 
 def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
-    if not task.node_id:
-        return NodeFit.FITS
     node = node_of(task.node_id)
+    fit = node_fit_for(task.node_id, task.endpoint.spec, node_of)
+    return NodeFit.LEAVING if fit is NodeFit.FITS and node is not None and _is_misplaced(task, node) else fit
+
+
+def node_fit_for(node_id: str, endpoint: pb.EndpointSpec, node_of: NodeLookup) -> NodeFit:
+    """Whether a task with this endpoint can stay on the node, apart from its constraints."""
+    if not node_id:
+        return NodeFit.FITS
+    node = node_of(node_id)
     if node is None or node.status.state == pb.NODE_STATE_DOWN:
         return NodeFit.LOST
-    if is_drained(node, task.endpoint.spec):
-        return NodeFit.LEAVING
-    return NodeFit.LEAVING if _is_misplaced(task, node) else NodeFit.FITS
+    return NodeFit.LEAVING if is_drained(node, endpoint) else NodeFit.FITS
 
 
 def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
@@ -157,34 +162,30 @@ def new_task(
     ahead: see `start_prepared`. It is PENDING if it can have its addresses, which are taken in the
     same transaction, and else NEW: then it waits for the allocator.
     """
-    task = pb.Task(
-        id=tx.new_id(),
-        name=f"{service.spec.name}.{slot or node_id}",
-        service_id=service.id,
-        service_name=service.spec.name,
-        service_labels=service.spec.labels,
-        slot=slot,
-        node_id=node_id,
-        restarts=restarts,
-    )
+    spec = service.spec
+    if like is None:
+        task = task_model(tx.view, spec, service.spec_version.index)
+    else:
+        task = pb.Task(spec=like.spec, spec_version=like.spec_version)
+        task.endpoint.spec.CopyFrom(like.endpoint.spec)
+    task.id, task.name = tx.new_id(), f"{spec.name}.{slot or node_id}"
+    task.service_id, task.service_name = service.id, spec.name
+    task.service_labels.MergeFrom(spec.labels)
+    task.slot, task.node_id, task.restarts = slot, node_id, restarts
     if run is not None:
         task.job_iteration.index = run
     has_to_wait = has_to_wait or stopped_until(service, now) is not None
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else _target_state(task)
-    task.status.state = pb.TASK_STATE_NEW
-    task.status.message = "created"
-    task.status.timestamp.FromDatetime(now)
-    if like is None:
-        like = task_model(tx.view, service.spec, service.spec_version.index)
-    task.spec.CopyFrom(like.spec)
-    task.spec_version.CopyFrom(like.spec_version)
-    task.endpoint.spec.CopyFrom(like.endpoint.spec)
     _complete_image(task, service)
     if start_after is not None:
         task.start_after.FromDatetime(start_after)
     if is_allocated(tx.view, service):
         with suppress(AllocationError):
             make_ready(tx, service, task, now)
+            return task
+    task.status.state = pb.TASK_STATE_NEW
+    task.status.message = "created"
+    task.status.timestamp.FromDatetime(now)
     return task
 
 

@@ -333,7 +333,9 @@ class Pipeline:
     def _explain(self, by: Filter) -> str:
         """What the nodes that a filter excluded lack, and how many of them lack it if not all do."""
         count = self._refused[by.reason]
+        # Nodes are checked in an order that changes with their tasks; the message must not.
         lacking = self._lacking[by.reason].most_common()
+        lacking.sort(key=lambda each: (-each[1], each[0] if each[1] < count else ""))
         wants = [want if n == count else f"{want} ({_nodes(n)})" for want, n in lacking]
         return f"{by.message.format(_nodes(count))}: {', '.join(wants)}"
 

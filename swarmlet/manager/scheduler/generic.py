@@ -6,8 +6,8 @@ number itself if the node has no names, as SwarmKit does it (api/genericresource
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
 
 from swarmlet.api import pb
 
@@ -36,7 +36,7 @@ class ResourcePool:
     def has(self, kind: str, amount: int) -> bool:
         return self._amounts.get(kind, 0) >= amount or len(self._free_names(kind)) >= amount
 
-    def choose(self, desired: Counter[str]) -> list[pb.GenericResource]:
+    def choose(self, desired: Mapping[str, int]) -> list[pb.GenericResource]:
         """The resources for a task; call it only if `has` returns True for each kind."""
         chosen: list[pb.GenericResource] = []
         for kind, amount in desired.items():
@@ -54,9 +54,9 @@ class ResourcePool:
         return [name for name in self._names.get(kind, ()) if not self._names_used[kind, name]]
 
 
-def wanted_by(task: pb.Task) -> Counter[str]:
+def wanted_by(task: pb.Task) -> Mapping[str, int]:
     """How much of each kind the task reserves."""
-    desired: Counter[str] = Counter()
+    desired: defaultdict[str, int] = defaultdict(int)
     for resource in task.spec.resources.reservations.generic_resources:
         if resource.HasField("named"):
             desired[resource.named.kind] += 1

@@ -1,18 +1,19 @@
 """What the tasks on each node use: resources, host ports, counts, recent failures.
 
 Made from the store's index of tasks by node. A node's account is made anew only when its
-node is another object than last time, or the index has another revision for it: one pass
+node is another object than last time, and otherwise follows the tasks that changed: one pass
 over a large cluster costs what changed in it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from hashlib import blake2b
+from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.departure import restart_grace_seconds
@@ -28,11 +29,36 @@ _ALL_ADDRESSES = ("", "0.0.0.0", "::")
 _Revision = tuple[str, int]
 
 
+class Usage(NamedTuple):
+    """What one task uses of its node."""
+
+    nano_cpus: int
+    memory_bytes: int
+    generic: Sequence[pb.GenericResource]
+    host_ports: Sequence[tuple[HostPort, str]]
+    service_id: str | None
+    """None for a task that is no reason to avoid the node: a one-off task, or one that is being stopped."""
+
+    @classmethod
+    def of(cls, task: pb.Task, generic: Sequence[pb.GenericResource]) -> Usage:
+        reserved = task.spec.resources.reservations
+        counts = is_to_run(task.desired_state) and not task.one_off
+        return cls(
+            reserved.nano_cpus,
+            reserved.memory_bytes,
+            tuple(generic) if generic else (),
+            tuple(host_ports(task)) if task.endpoint.ports else (),
+            task.service_id if counts else None,
+        )
+
+
 class NodeInfo:
     """One node as the filters see it; `reserve` books a task that this pass places there."""
 
     def __init__(self, node: pb.Node, tasks: Iterable[pb.Task]) -> None:
         self.node = node
+        self.id = node.id
+        self.is_nearly_full = node.description.disk.nearly_full
         self.is_ready = takes_tasks(node) and not restart_grace_seconds(node)
         self.tie_breaker = blake2b(node.id.encode(), digest_size=8).digest()
         resources = node.description.resources
@@ -42,42 +68,66 @@ class NodeInfo:
         self._host_ports: defaultdict[HostPort, Counter[str]] = defaultdict(Counter)
         self.tasks_by_service: Counter[str] = Counter()
         self.tasks = 0
-        self._failures: dict[_Revision, list[datetime]] = {}
+        # By task id.
+        self._versions: dict[str, int] = {}
+        self._usages: dict[str, Usage] = {}
+        self._failures: dict[str, tuple[_Revision, datetime]] = {}
+        self.update(tasks)
+
+    def update(self, tasks: Iterable[pb.Task]) -> None:
+        """Books what has changed since the last call; `tasks` are all that the node has now."""
+        before, self._versions = self._versions, {}
         for task in tasks:
-            if is_occupying(task):
-                self._adjust_reserved(task, task.assigned_generic_resources, 1)
-            elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED) and not task.one_off:
-                self._failures.setdefault(_revision(task), []).append(ended_at(task))
+            task_id = task.id
+            version = self._versions[task_id] = task.version.index
+            if before.pop(task_id, None) != version:
+                self._remove(task_id)
+                self._add(task_id, task)
+        for task_id in before:
+            self._remove(task_id)
+
+    def _add(self, task_id: str, task: pb.Task) -> None:
+        if is_occupying(task):
+            self._usages[task_id] = usage = Usage.of(task, task.assigned_generic_resources)
+            self._adjust_reserved(usage, 1)
+        elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED) and not task.one_off:
+            self._failures[task_id] = _revision(task), ended_at(task)
+
+    def _remove(self, task_id: str) -> None:
+        self._failures.pop(task_id, None)
+        if (usage := self._usages.pop(task_id, None)) is not None:
+            self._adjust_reserved(usage, -1)
 
     def reserve(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
         """Books what the task would use here, so that no other task gets it."""
-        reservation = Reservation(self, task, self.generic.choose(wanted_by(task)), takes_place_of)
-        self._adjust_reserved(task, reservation.generic, 1)
-        return reservation
+        usage = Usage.of(task, self.generic.choose(wanted_by(task)))
+        self._adjust_reserved(usage, 1)
+        return Reservation(self, task, usage, takes_place_of)
 
     def release(self, reservation: Reservation) -> None:
-        self._adjust_reserved(reservation.task, reservation.generic, -1)
+        self._adjust_reserved(reservation.usage, -1)
 
     @contextmanager
     def without(self, tasks: Iterable[pb.Task]) -> Iterator[None]:
         """The node as it is once the given tasks of it are gone, for as long as the block lasts."""
-        for task in tasks:
-            self._adjust_reserved(task, task.assigned_generic_resources, -1)
+        usages = [Usage.of(task, task.assigned_generic_resources) for task in tasks]
+        for usage in usages:
+            self._adjust_reserved(usage, -1)
         yield
-        for task in tasks:
-            self._adjust_reserved(task, task.assigned_generic_resources, 1)
+        for usage in usages:
+            self._adjust_reserved(usage, 1)
 
-    def _adjust_reserved(self, task: pb.Task, generic: Iterable[pb.GenericResource], sign: int) -> None:
-        reserved = task.spec.resources.reservations
-        self.nano_cpus -= sign * reserved.nano_cpus
-        self.memory_bytes -= sign * reserved.memory_bytes
-        self.generic.reserve(generic, sign)
-        for port, address in host_ports(task):
+    def _adjust_reserved(self, usage: Usage, sign: int) -> None:
+        self.nano_cpus -= sign * usage.nano_cpus
+        self.memory_bytes -= sign * usage.memory_bytes
+        self.generic.reserve(usage.generic, sign)
+        for port, address in usage.host_ports:
             self._host_ports[port][address] += sign
-        # A task that is being stopped still uses the node, but is no reason to avoid it.
-        if is_to_run(task.desired_state) and not task.one_off:
+        if usage.service_id is not None:
             self.tasks += sign
-            self.tasks_by_service[task.service_id] += sign
+            self.tasks_by_service[usage.service_id] += sign
+            if not self.tasks_by_service[usage.service_id]:
+                self.tasks_by_service.pop(usage.service_id)
 
     def publishes(self, port: HostPort, address: str) -> bool:
         """Whether a task here has the port on that address of the node; if it is empty, on any."""
@@ -88,16 +138,17 @@ class NodeInfo:
         """How often the task's revision of its service failed here lately."""
         if not self._failures:
             return 0
-        return sum(now - at < FAILURES_WINDOW for at in self._failures.get(_revision(task), ()))
+        revision = _revision(task)
+        return sum(of == revision and now - at < FAILURES_WINDOW for of, at in self._failures.values())
 
 
 @dataclass(frozen=True)
 class Reservation:
-    """A task on the node that a pass has chosen for it, and the generic resources that it gets there."""
+    """A task on the node that a pass has chosen for it, and what it uses there."""
 
     account: NodeInfo
     task: pb.Task
-    generic: list[pb.GenericResource]
+    usage: Usage
     takes_place_of: str
     """The id of the task whose room it is given, or empty."""
 
@@ -130,13 +181,17 @@ class NodeSet:
             reservation = self.booked.pop()
             reservation.account.release(reservation)
             yield
-        nodes = list(view.nodes)
-        for node_id in self.accounts.keys() - {node.id for node in nodes}:
+        nodes = {node.id: node for node in view.nodes}
+        for node_id in self.accounts.keys() - nodes.keys():
             del self.accounts[node_id], self._revisions[node_id]
-        for node in nodes:
-            revision = view.tasks.revision("node", node.id)
-            known = self.accounts.get(node.id)
-            if known is None or known.node is not node or self._revisions[node.id] != revision:
-                self.accounts[node.id] = NodeInfo(node, view.tasks.find("node", node.id))
-                self._revisions[node.id] = revision
-                yield
+        for node_id, node in nodes.items():
+            revision = view.tasks.revision("node", node_id)
+            known = self.accounts.get(node_id)
+            if known is None or known.node is not node:
+                self.accounts[node_id] = NodeInfo(node, view.tasks.find("node", node_id))
+            elif self._revisions[node_id] != revision:
+                known.update(view.tasks.find("node", node_id))
+            else:
+                continue
+            self._revisions[node_id] = revision
+            yield

@@ -113,7 +113,7 @@ class Rebalancer:
         pipeline = Pipeline(successor)
         tree = Branch(successor, accounts.values(), labels, {})
         yield from tree.grow(pipeline, now)
-        best = tree.take(successor, pipeline)
+        best = yield from tree.take(successor, pipeline)
         if best is None:
             return None
         best.account.release(best)

@@ -233,7 +233,7 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
         if binding.node_id or binding.problem:
             # A task before it has just claimed the volume, which has the waiting tasks planned again.
             continue
-        reservation = tree.take(task, pipeline) or _in_place(p.view, task, p.node_set)
+        reservation = (yield from tree.take(task, pipeline)) or _in_place(p.view, task, p.node_set)
         if reservation is not None:
             yield _reserve(p, reservation, binding)
         elif taken and not candidates:
@@ -285,7 +285,7 @@ def _assign(
         changed.left_volumes_on = left_volumes_on
         changed.unnamed_volumes.extend(reservation.task.unnamed_volumes)
         changed.takes_place_of = takes_place_of
-        changed.assigned_generic_resources.extend(reservation.generic)
+        changed.assigned_generic_resources.extend(reservation.usage.generic)
         changed.status.state = pb.TASK_STATE_ASSIGNED
         changed.status.message = CONFIRMED_MESSAGE if reservation.task.node_id else ASSIGNED_MESSAGE
         changed.status.ClearField("err")

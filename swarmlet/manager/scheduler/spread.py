@@ -4,12 +4,14 @@ Placement preferences make a tree: each level divides the nodes by the value of 
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
 service, then the fewest tasks; ties are broken by a hash, always in the same way. Nodes on which the service
 keeps failing come last, and before them those whose disk is nearly full.
+
+All nodes are ranked, but the filters see only those that come first: the cost of checks follows the tasks.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from datetime import datetime
 
 from swarmlet.api import pb
@@ -46,7 +48,6 @@ class Branch:
         self._service_id = task.service_id
         self._children: list[Branch] = []
         self._heap: list[tuple[_Rank, NodeInfo]] = []
-        self._failures: dict[str, int] = {}
         self._accounts = list(accounts)
         self._replaced = replaced
         self.tasks = 0
@@ -61,64 +62,63 @@ class Branch:
                 self._children[-1].tasks = sum(map(self._own_tasks, group))
 
     def grow(self, pipeline: Pipeline, now: datetime) -> Iterator[None]:
-        """Finds the nodes that can run the task, some at a time."""
+        """Ranks the nodes, some at a time."""
         for child in self._children:
             yield from child.grow(pipeline, now)
         for number, account in enumerate(self._accounts, start=1):
-            if pipeline.passes(account):
-                failures = account.recent_failures(self._task, now)
-                self._failures[account.node.id] = failures if failures >= FAILURES_MAX else 0
-                self._heap.append((self._rank(account), account))
+            failures = account.recent_failures(self._task, now)
+            self._heap.append((self._rank(account, failures if failures >= FAILURES_MAX else 0), account))
             if number % NODES_AT_A_TIME == 0:
                 yield
         heapq.heapify(self._heap)
+        yield from self._drop_unfit(pipeline)
 
-    def take(self, task: pb.Task, pipeline: Pipeline) -> Reservation | None:
-        """The best node that still passes, with the task booked on it; None when there is none."""
+    def take(self, task: pb.Task, pipeline: Pipeline) -> Generator[None, None, Reservation | None]:
+        """Returns the best node that still passes, with the task booked on it; None when there is none."""
         for child in sorted(self._children, key=lambda child: (child._has_only_full_nodes(), child.tasks)):
-            reservation = child.take(task, pipeline)
+            reservation = yield from child.take(task, pipeline)
             if reservation is not None:
                 self.tasks += 1
                 return reservation
         if not self._heap:
             return None
-        account = self._heap[0][1]
+        (failures, *_), account = self._heap[0]
         reservation = account.reserve(task)
         self.tasks += 1
-        if pipeline.passes(account):
-            heapq.heapreplace(self._heap, (self._rank(account), account))
-        else:
-            # It has no room for another one, and gets none within this pass.
-            heapq.heappop(self._heap)
+        heapq.heapreplace(self._heap, (self._rank(account, failures), account))
+        yield from self._drop_unfit(pipeline)
         return reservation
 
-    def _rank(self, account: NodeInfo) -> _Rank:
+    def _drop_unfit(self, pipeline: Pipeline) -> Iterator[None]:
+        """Removes nodes until the first one passes the filters. They get no task within this pass."""
+        while self._heap and not pipeline.passes(self._heap[0][1]):
+            heapq.heappop(self._heap)
+            yield
+
+    def _rank(self, account: NodeInfo, failures: int) -> _Rank:
         return (
-            self._failures[account.node.id],
-            self._is_nearly_full(account.node),
+            failures,
+            account.is_nearly_full and not self._has_data_on(account),
             self._own_tasks(account),
-            account.tasks - self._replaced.get(account.node.id, 0),
+            account.tasks - self._replaced.get(account.id, 0),
             account.tie_breaker,
         )
 
-    def _is_nearly_full(self, node: pb.Node) -> bool:
-        """Whether the node's disk is nearly full and has none of the task's volumes.
-
-        A full disk is no reason to send a task away from its data.
-        """
-        described = node.description
-        return described.disk.nearly_full and set(volume_names(self._task)).isdisjoint(
-            described.volumes.names
-        )
+    def _has_data_on(self, account: NodeInfo) -> bool:
+        """Whether the node has one of the task's volumes: a full disk is then no reason to avoid it."""
+        return not set(volume_names(self._task)).isdisjoint(account.node.description.volumes.names)
 
     def _has_only_full_nodes(self) -> bool:
         if self._children:
             return all(child._has_only_full_nodes() for child in self._children)
-        return not self._heap or self._is_nearly_full(self._heap[0][1].node)
+        if not self._heap:
+            return True
+        (_, is_full, *_), _ = self._heap[0]
+        return is_full
 
     def _own_tasks(self, account: NodeInfo) -> int:
         count = account.tasks_by_service.get(self._service_id, 0)
-        return count - self._replaced.get(account.node.id, 0)
+        return count - self._replaced.get(account.id, 0)
 
 
 def spread_labels(task: pb.Task) -> list[str]:

@@ -55,9 +55,9 @@ async def test_changes_carry_what_was_and_what_is() -> None:
     assert deleted.current is new
 
 
-async def test_a_change_of_nothing_cannot_be_asked_for_its_object() -> None:
+async def test_there_is_no_change_without_an_object() -> None:
     with pytest.raises(ValueError, match="without an object"):
-        _ = Change(pb.CHANGE_KIND_DELETE, 1, None, None).current
+        Change(pb.CHANGE_KIND_DELETE, 1, None, None)
 
 
 async def test_watcher_waits_until_something_it_wants_changes() -> None:

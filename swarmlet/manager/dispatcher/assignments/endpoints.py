@@ -131,10 +131,11 @@ def _is_sent(view: Tables, task: pb.Task) -> bool:
 
 
 def _may_be_sent(task: pb.Task) -> bool:
-    if takes_connections(task):
-        return True
+    state = task.status.state
+    if state == pb.TASK_STATE_RUNNING:
+        return takes_connections(task)
     # A task that is starting may call others, which must be able to answer; through ingress only a router.
-    is_there = pb.TASK_STATE_ASSIGNED <= task.status.state < pb.TASK_STATE_RUNNING
+    is_there = pb.TASK_STATE_ASSIGNED <= state < pb.TASK_STATE_RUNNING
     return is_there and any(is_router(task) or not a.network.spec.ingress for a in _on_overlays(task))
 
 
@@ -147,6 +148,8 @@ def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
 
 def _on_overlays(task: pb.Task) -> list[pb.NetworkAttachment]:
     """Returns the task's attachments with addresses that other nodes need: those on a LAN are left out."""
+    if not task.networks_attachments:
+        return []
     return [a for a in task.networks_attachments if a.addresses and not networks.is_node_local(a.network)]
 
 

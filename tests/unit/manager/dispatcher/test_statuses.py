@@ -16,6 +16,7 @@ from swarmlet.manager.dispatcher import statuses
 from swarmlet.manager.dispatcher.statuses import REPORTS_AT_A_TIME, Descriptions, Report, StatusWriter
 from swarmlet.store.store import Transaction
 from swarmlet.store.time_slicer import SHARED_SECONDS
+from swarmlet.util.task_set import cancel
 from tests.builders import NOW, LocalProposer, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
 
@@ -63,6 +64,26 @@ async def test_each_of_many_reports_is_confirmed_once_when_it_is_stored(
     writing.cancel()
 
     assert set(confirmed.values()) == {1}
+
+
+async def test_of_a_backlog_only_the_latest_status_of_each_task_is_stored() -> None:
+    service, nodes = a_service(), [a_node(f"node{number}") for number in range(REPORTS_AT_A_TIME)]
+    tasks = [a_task(service, n, pb.TASK_STATE_ASSIGNED, node_id=node.id) for n, node in enumerate(nodes, 1)]
+    store = make_store(service, *nodes, *tasks)
+    writer = StatusWriter(store, now=lambda: NOW)
+    for state in (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING):
+        for task in tasks:
+            update = pb.TaskStatusUpdate(task_id=task.id, status=pb.TaskStatus(state=state))
+            writer.add(Report(task.node_id, [update], lambda: None))
+
+    stored = []
+    with store.watching() as watcher:
+        writing = asyncio.create_task(writer.run())
+        while len(stored) < len(tasks):
+            stored += [change.new.status.state for change in await watcher.next()]
+        await cancel(writing)
+
+    assert set(stored) == {pb.TASK_STATE_RUNNING}
 
 
 async def test_a_description_from_before_a_node_came_back_does_not_replace_the_present_one() -> None:

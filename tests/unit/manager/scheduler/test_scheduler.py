@@ -427,13 +427,14 @@ def test_a_node_that_changed_meanwhile_is_not_given_the_task() -> None:
     assert placed(store, service) == {}
 
 
-def test_accounts_of_nodes_on_which_nothing_changed_are_kept() -> None:
+def test_accounts_are_kept_and_follow_the_tasks_of_their_nodes() -> None:
     nodes, service = [a_node("a"), a_node("b")], a_service()
     task = a_task(service, node_id=nodes[0].id)
     store = make_store(*nodes, service, task)
     node_set = NodeSet()
     list(node_set.refresh(store.view))
     before = dict(node_set.accounts)
+    assert before[nodes[0].id].tasks == 1
 
     def stop(tx: Any) -> None:
         changed = pb.Task()
@@ -443,11 +444,9 @@ def test_accounts_of_nodes_on_which_nothing_changed_are_kept() -> None:
 
     now_or_never(store.update(stop))
     list(node_set.refresh(store.view))
-    after = node_set.accounts
 
-    assert after[nodes[1].id] is before[nodes[1].id]
-    assert after[nodes[0].id] is not before[nodes[0].id]
-    assert (before[nodes[0].id].tasks, after[nodes[0].id].tasks) == (1, 0)
+    assert node_set.accounts == before
+    assert before[nodes[0].id].tasks == 0
 
 
 def test_a_waiting_task_is_placed_when_room_is_made() -> None:
