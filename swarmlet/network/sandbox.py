@@ -271,9 +271,8 @@ class Sandbox:
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
     def _release(self) -> None:
-        for held in (self._balancer, self._return_paths, self._ipv6_paths, self._filter):
-            if held is not None:
-                held.close()
+        if self._balancer is not None:
+            self._balancer.close()
         self._balancer = self._return_paths = self._ipv6_paths = self._filter = None
         self._names.release()
 

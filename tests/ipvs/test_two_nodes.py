@@ -172,7 +172,6 @@ async def test_the_server_on_the_other_node_sees_the_client_where_the_port_asks_
     for node in PLACES:
         response = (THERE.address, two.outside.host.address)
         assert two.outside.send_request(two.address_of(node), PORT) == response
-    there.run(paths.close)
 
 
 @pytest.mark.skipif(shutil.which("ipvsadm") is None, reason="ipvsadm is not installed")

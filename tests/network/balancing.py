@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -77,13 +77,12 @@ class Bench:
             route = f"route add default via {near.partition('/')[0]}"
             ip_batch(name, ["link del eth0", f"addr add {far} dev client", "link set client up", route])
             self.caller.run(lambda: Path("/proc/sys/net", forwarding).write_text("1"))
-            with closing(self.caller.run(Nft)) as nft:
-                self.caller.run(lambda: nft.run(_MASQUERADE.replace("FAMILY", family)))
-                try:
-                    yield Client(other.hosts["far"])
-                finally:
-                    self.caller.run(lambda: nft.remove(f"{family} vpn"))
-                    ip_batch(own, ["link del tunnel"])
+            self.caller.run(lambda: Nft().run(_MASQUERADE.replace("FAMILY", family)))
+            try:
+                yield Client(other.hosts["far"])
+            finally:
+                self.caller.run(lambda: Nft().remove(f"{family} vpn"))
+                ip_batch(own, ["link del tunnel"])
 
 
 class BalancerConformance:

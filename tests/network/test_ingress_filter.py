@@ -59,4 +59,3 @@ def test_a_task_only_answers_and_only_at_its_target_ports(make, damage):
             task.run(lambda: rules.write(own, []))
             assert again(held)[0] == "task"
         assert is_silent(node, task.address, 80, socket.SOCK_STREAM)
-        task.run(rules.close)

@@ -71,8 +71,6 @@ class Daemon:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        for name, paths in self.paths.items():
-            self.built.tasks[name].host.run(paths.close)
 
     def publish(self, *active, draining=(), is_on=True, has_ipv6=True, **settings) -> None:
         """PORT, over TCP and UDP."""

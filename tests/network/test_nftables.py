@@ -37,7 +37,7 @@ def test_to_choose_a_balancer_leaves_nothing_in_the_kernel() -> None:
         assert not [each for each in tables or () if "table" in each]
 
 
-def test_a_context_that_was_dropped_does_not_hold_its_namespace() -> None:
+def test_no_socket_holds_the_namespace_between_commands() -> None:
     def sockets() -> set[str]:
         found = set()
         for fd in Path("/proc/self/fd").iterdir():
@@ -47,11 +47,9 @@ def test_a_context_that_was_dropped_does_not_hold_its_namespace() -> None:
 
     before = sockets()
     nft = Nft()
-    held = sockets() - before
-    del nft
+    nft.listed("list tables")
 
-    assert held
-    assert not held & sockets()
+    assert sockets() <= before
 
 
 def test_a_port_whose_connection_nobody_answered_leads_to_a_server_when_it_is_used_again() -> None:

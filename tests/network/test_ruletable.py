@@ -77,8 +77,6 @@ def test_ports_that_change_are_in_the_kernel_as_they_were_written(
     for step in steps:
         assert differences(host, inner, INNER, by_port(*step)) == 0
         assert differences(host, outer, OUTER, by_port(*step)) == 0
-    for table in (inner, outer):
-        host.run(table.close)
 
 
 def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: Host) -> None:
@@ -90,7 +88,6 @@ def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: H
 
         assert differences(host, table, rules, by_port(Forward("udp", 53, targets))) == 0
     host.run(table.remove)
-    host.run(table.close)
 
 
 def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
@@ -105,7 +102,6 @@ def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
             {"snat": {"addr": own}}
         ]
     host.run(table.remove)
-    host.run(table.close)
 
 
 def test_nodes_that_change_are_in_the_kernel_as_they_were_written(host: Host) -> None:
@@ -118,7 +114,6 @@ def test_nodes_that_change_are_in_the_kernel_as_they_were_written(host: Host) ->
         nodes = {node: node for node in (IPv4Address(f"203.0.113.{number}") for number in last)}
 
         assert differences(host, table, RETURNS, nodes) == 0
-    host.run(table.close)
 
 
 def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: Host) -> None:
@@ -135,7 +130,6 @@ def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: 
         ["tcp", 81],
     ]
     host.run(table.remove)
-    host.run(table.close)
 
 
 def test_rules_that_are_refused_change_nothing(host: Host) -> None:
@@ -148,7 +142,6 @@ def test_rules_that_are_refused_change_nothing(host: Host) -> None:
 
     assert differences(host, table, OUTER, one) == 0
     host.run(table.remove)
-    host.run(table.close)
 
 
 def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
@@ -171,7 +164,6 @@ def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
         assert (backends(1), backends(2)) == [(0, 2), (1, 2), (1, 0)][number]
     host.run(lambda: table.write(rules, by_port(Forward("tcp", 80, (two,)))))
     assert (backends(1), backends(2)) == (1, 0)
-    host.run(table.close)
 
 
 class Watched(Nft):

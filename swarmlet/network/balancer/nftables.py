@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from ipaddress import ip_address
 
@@ -148,7 +147,7 @@ class NftablesOfFamily:
         self._sizes.clear()
 
     def close(self) -> None:
-        self._table.close()
+        """Does nothing: no socket stays open between changes."""
 
     def _make_room_for(self, services: Collection[VirtualService]) -> None:
         """Adds chains for new numbers of backends, and for one backend more and less, which may come next."""
@@ -160,8 +159,7 @@ class NftablesOfFamily:
 def has_nftables_rules() -> bool:
     """Whether this balancer has IPv4 services in the calling thread's namespace."""
     try:
-        with closing(Nft()) as nft:
-            return nft.listed(f"list table {IPV4.table} {TABLE}", elements=False) is not None
+        return Nft().listed(f"list table {IPV4.table} {TABLE}", elements=False) is not None
     except FailedPrecondition:
         return False
 

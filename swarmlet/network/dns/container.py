@@ -147,8 +147,6 @@ class _Listener:
     # ---- in the namespace's thread
 
     def release(self) -> None:
-        if self._nft is not None:
-            self._nft.close()
         self._nft = None
 
     def clear(self) -> None:

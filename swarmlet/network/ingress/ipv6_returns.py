@@ -111,9 +111,6 @@ class Ipv6ReturnPaths:
         self._known = desired
         return repaired if desired == known else 0
 
-    def close(self) -> None:
-        self._table.close()
-
     def _write(
         self,
         kernel: RouteSocket,

@@ -55,9 +55,6 @@ class NftablesFilter:
         """
         return self._table.write(_rules(own), {each: each for each in ports}, verify=verify)
 
-    def close(self) -> None:
-        self._table.close()
-
 
 class IptablesFilter:
     """The same in iptables, with one rule per port."""
@@ -77,9 +74,6 @@ class IptablesFilter:
             ),
         }
         return self._iptables.settle(rules, verify=verify)
-
-    def close(self) -> None:
-        """There is nothing to release."""
 
 
 def _rules(own: IPv4Interface) -> str:
@@ -114,7 +108,6 @@ def _nftables_works() -> bool:
     def self_test() -> None:
         rules = NftablesFilter()
         rules.write(IPv4Interface("192.0.2.1/24"), [TargetPort("tcp", 80)])
-        rules.close()
 
     try:
         namespaces.scratch(self_test)

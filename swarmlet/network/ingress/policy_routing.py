@@ -123,9 +123,6 @@ class ReturnPaths:
             log.warning("repaired the return routes to clients", address=str(self._address), repairs=repaired)
         return repaired
 
-    def close(self) -> None:
-        self._rules.close()
-
     def _find_interface(self, kernel: IPRoute) -> tuple[int, str, IPv4Interface]:
         for each in kernel.get_addr(family=2):
             if each.get_attr("IFA_LOCAL") == str(self._address):
@@ -207,16 +204,12 @@ class NftablesReturns:
         """Returns how much other programs had changed. Raises BalancerFailed."""
         return self._table.write(return_rules(end), {node: node for node in nodes}, verify=verify)
 
-    def close(self) -> None:
-        self._table.close()
-
 
 def self_test(make: Callable[[], NftablesReturns | IptablesReturns]) -> None:
     """Writes such rules in the calling thread's namespace. Raises FailedPrecondition."""
     rules = make()
     anybody = IPv4Interface("192.0.2.1/24")
     rules.write(TaskEnd("lo", anybody, anybody.ip), [anybody.ip])
-    rules.close()
 
 
 @functools.cache
@@ -259,9 +252,6 @@ class IptablesReturns:
             ),
         }
         return self._iptables.settle(rules, verify=verify)
-
-    def close(self) -> None:
-        """There is nothing to release."""
 
 
 def write_routes(

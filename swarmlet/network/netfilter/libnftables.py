@@ -6,7 +6,6 @@ import ctypes
 import ctypes.util
 import functools
 import json
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -72,25 +71,18 @@ class Generations:
 
 
 class Nft:
-    """One context of the library. Works on the calling thread's namespace; one thread at a time."""
+    """Runs commands of the library in the calling thread's namespace; one thread at a time."""
 
     def __init__(self) -> None:
         """Raises FailedPrecondition if the library is not installed."""
         self.generations = Generations()
         self._library = _load()
-        self._context = ctypes.c_void_p(self._library.nft_ctx_new(0))
-        # An open context's socket keeps the network namespace alive after all processes have left it.
-        self._free = weakref.finalize(self, self._library.nft_ctx_free, self._context)
-        self._free.atexit = False
-        self._library.nft_ctx_buffer_output(self._context)
-        self._library.nft_ctx_buffer_error(self._context)
 
     def run(self, commands: str) -> None:
         """Runs all commands as one transaction. When it raises BalancerFailed, none took effect."""
-        self._library.nft_ctx_output_set_flags(self._context, 0)
-        if self._library.nft_run_cmd_from_buffer(self._context, commands.encode()) != 0:
-            raise BalancerFailed(f"nftables refused a change: {self._error()}")
-        self._drop_cache()
+        _, error = self._execute(commands, flags=0)
+        if error is not None:
+            raise BalancerFailed(f"nftables refused a change: {error}")
 
     def rewrite(self, table: str, commands: str) -> int:
         """Writes a table, such as "ip example", in place of the present one.
@@ -120,32 +112,32 @@ class Nft:
         Without `elements`, maps and sets are listed without their contents.
         """
         flags = _JSON_OUTPUT if elements else _JSON_OUTPUT | _TERSE_OUTPUT
-        self._library.nft_ctx_output_set_flags(self._context, flags)
-        if self._library.nft_run_cmd_from_buffer(self._context, command.encode()) != 0:
-            error = self._error()
+        output, error = self._execute(command, flags=flags)
+        if error is not None:
             if "No such file or directory" in error:
                 return None
             raise BalancerFailed(f"nftables cannot be read: {error}")
-        output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
         objects: list[dict[str, Any]] = json.loads(output)["nftables"]
-        self._drop_cache()
         return objects
 
-    def close(self) -> None:
-        self._free()
-        self._context.value = None
+    def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
+        """Returns the output, and the error if the commands failed.
 
-    def _drop_cache(self) -> None:
-        """The library caches half a MiB for each table, and reads it again after every change anyway.
-
-        It has no call for this, but does it after any error. Every container has contexts of its own.
+        No context is kept: each holds 128 KiB, half a MiB of cache for each table, and a socket that keeps
+        the network namespace alive. Every container would have two.
         """
-        self._library.nft_run_cmd_from_buffer(self._context, b"?")
-        self._error()
-
-    def _error(self) -> str:
-        error: bytes = self._library.nft_ctx_get_error_buffer(self._context)
-        return " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
+        library = self._library
+        context = ctypes.c_void_p(library.nft_ctx_new(0))
+        try:
+            library.nft_ctx_buffer_output(context)
+            library.nft_ctx_buffer_error(context)
+            library.nft_ctx_output_set_flags(context, flags)
+            if library.nft_run_cmd_from_buffer(context, commands.encode()) == 0:
+                return library.nft_ctx_get_output_buffer(context), None
+            error: bytes = library.nft_ctx_get_error_buffer(context)
+            return b"", " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
+        finally:
+            library.nft_ctx_free(context)
 
 
 def _copy_of(table: str) -> str:
@@ -159,15 +151,11 @@ def _in_place(table: str, commands: str) -> str:
 def why_no_ipv6() -> str:
     """Why nftables does not take a table for IPv6 services; empty if it does. Leaves nothing behind."""
     try:
-        nft = Nft()
-        try:
-            nft.run(
-                f"add table {_TRIED}\n"
-                f"add chain {_TRIED} output {{ type nat hook output priority -100; policy accept; }}\n"
-                f"delete table {_TRIED}"
-            )
-        finally:
-            nft.close()
+        Nft().run(
+            f"add table {_TRIED}\n"
+            f"add chain {_TRIED} output {{ type nat hook output priority -100; policy accept; }}\n"
+            f"delete table {_TRIED}"
+        )
     except FailedPrecondition as error:
         return str(error)
     return ""

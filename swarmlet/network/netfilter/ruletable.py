@@ -189,9 +189,6 @@ class RuleTable(Generic[K, V]):
         self._generations.forget(self._table)
         self._nft.remove(self._table)
 
-    def close(self) -> None:
-        self._nft.close()
-
     def _write_all(self, commands: str, desired: Mapping[K, V]) -> None:
         self._known = None
         text = [commands]
