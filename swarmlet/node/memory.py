@@ -8,13 +8,22 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import importlib.util
+import os
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 TRIM_SECONDS = 5.0
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-_OF_PYROUTE2 = {"IPRoute": "pyroute2.iproute", "IPRSocket": "pyroute2.netlink.rtnl.iprsocket"}
+_DEFERRED_PACKAGES: Mapping[str, Mapping[str, str]] = {
+    # Its `__init__` imports all that it has, from SQLite to Wi-Fi.
+    "pyroute2": {"IPRoute": "pyroute2.iproute", "IPRSocket": "pyroute2.netlink.rtnl.iprsocket"},
+    # The runtime uses the low-level client, not the object model on top of it.
+    "docker": {"APIClient": "docker.api"},
+    # pyroute2 imports `unittest.mock`, which needs no test runner.
+    "unittest": {},
+}
+"""Packages whose `__init__` imports much that a daemon never uses; for each, where the used names are."""
 
 _libc = ctypes.CDLL(None)
 
@@ -42,25 +51,42 @@ async def trim_periodically(is_allowed: Callable[[], bool]) -> None:
 def skip_unused_imports() -> None:
     """Keeps unused parts of libraries from being imported.
 
-    Call before requests and pyroute2 are imported. Saves 7 MiB.
+    Call before they are imported. Saves 8 MiB.
     """
     # With this, requests guesses the encoding of texts. Engines and registries send UTF-8, its default.
     sys.modules.setdefault("charset_normalizer", None)  # type: ignore[arg-type]
     warnings.filterwarnings("ignore", "Unable to find acceptable character detection")
-    if "pyroute2" not in sys.modules:
-        _defer_pyroute2_init()
+    for name, modules in _DEFERRED_PACKAGES.items():
+        if name not in sys.modules:
+            _defer_init(name, modules)
 
 
-def _defer_pyroute2_init() -> None:
-    """Makes pyroute2's `__init__` run only if a name needs it: it imports all, from SQLite to Wi-Fi."""
-    spec = importlib.util.find_spec("pyroute2")
+def import_aiohttp() -> None:
+    """Imports it without the system's bundle of authorities, which it would parse twice. Saves 2 MiB.
+
+    Call before threads start. Whoever requests HTTPS with aiohttp passes an SSL context of their own.
+    """
+    bundle = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        import aiohttp  # noqa: F401
+    finally:
+        if bundle is None:
+            del os.environ["SSL_CERT_FILE"]
+        else:
+            os.environ["SSL_CERT_FILE"] = bundle
+
+
+def _defer_init(package_name: str, modules: Mapping[str, str]) -> None:
+    """Makes a package's `__init__` run only for a name that is neither a submodule nor in `modules`."""
+    spec = importlib.util.find_spec(package_name)
     assert spec is not None
-    package = sys.modules["pyroute2"] = importlib.util.module_from_spec(spec)
+    package = sys.modules[package_name] = importlib.util.module_from_spec(spec)
 
     def attribute(name: str) -> object:
-        if name in _OF_PYROUTE2:
-            return getattr(importlib.import_module(_OF_PYROUTE2[name]), name)
-        if name.startswith("__") or importlib.util.find_spec(f"pyroute2.{name}"):
+        if name in modules:
+            return getattr(importlib.import_module(modules[name]), name)
+        if name.startswith("__") or importlib.util.find_spec(f"{package_name}.{name}"):
             # Python then imports the submodule.
             raise AttributeError(name)
         del vars(package)["__getattr__"]

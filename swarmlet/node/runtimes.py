@@ -22,7 +22,6 @@ from swarmlet.node.state.directory import RuntimeChoice, StateDir
 from swarmlet.runtime.base import Runtime
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.engine_address import engine_url, socket_path
-from swarmlet.runtime.process.runtime import ProcessRuntime
 
 if TYPE_CHECKING:
     from swarmlet.runtime.docker.cleanup import ImageCleanup
@@ -115,6 +114,8 @@ def make_runtime(
             swarm = docker_socket_of(config.socket, config.docker_socket)
             runtime.api_sockets = ApiSockets(engine, swarm, task_socket_beside(config.socket))
         return runtime
+    from swarmlet.runtime.process.runtime import ProcessRuntime
+
     markers = {name: os.environ[name] for name in LAB_MARKERS if name in os.environ}
     return ProcessRuntime(directory, owner=owner, hostname=hostname, environment=markers)
 

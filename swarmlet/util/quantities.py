@@ -28,13 +28,10 @@ _SIZE_POWERS = "kmgtpe"
 
 def parse_duration(text: str) -> int:
     """Returns the nanoseconds of a Go duration: "1m30s", "250ms", "0"."""
-    # Here and below: what prints lists must not wait for these modules.
-    from decimal import ROUND_DOWN, Decimal
-
     sign, rest = (-1, text[1:]) if text.startswith("-") else (1, text.removeprefix("+"))
     if rest == "0":
         return 0
-    total = Decimal(0)
+    total = 0
     position = 0
     while position < len(rest):
         part = _DURATION_PART.match(rest, position)
@@ -45,11 +42,13 @@ def parse_duration(text: str) -> int:
         unit = _UNITS_NS.get(part[2])
         if unit is None:
             raise ValueError(f'time: unknown unit "{part[2]}" in duration "{text}"')
-        total += Decimal(part[1]) * unit
+        whole, _, fraction = part[1].partition(".")
+        # As in Go, each part is rounded down.
+        total += int(whole + fraction) * unit // 10 ** len(fraction)
         position = part.end()
     if not rest or total > _INT64_MAX:
         raise ValueError(f'time: invalid duration "{text}"')
-    return sign * int(total.to_integral_value(ROUND_DOWN))
+    return sign * total
 
 
 def format_duration(nanoseconds: int) -> str:
@@ -77,6 +76,7 @@ def _decimal(number: int, size: int) -> str:
 
 def parse_moment(text: str, now: datetime) -> datetime:
     """The time that `--since` names: a date, an RFC 3339 time, Unix seconds, or how long ago ("42m")."""
+    # Here and below: what prints lists must not wait for this module.
     from decimal import Decimal, InvalidOperation
 
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -9,6 +10,8 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+
+import requests
 
 import swarmlet
 from swarmlet.lab import cluster, layout
@@ -33,6 +36,11 @@ SHARED = {
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
     *("swarmlet.store.authors", "swarmlet.store.history"),
 }
+UNUSED_WITH_CONTAINERS = {
+    *("pyroute2.ndb", "docker.models", "unittest.case", "charset_normalizer", "rich", "decimal"),
+    *("psutil", "prometheus_client", "swarmlet.runtime.process.runtime"),
+}
+"""Each would cost a worker from a third of a MiB to several."""
 
 
 def of_managers(modules: Iterable[str]) -> list[str]:
@@ -59,20 +67,33 @@ def test_what_a_worker_loads_for_containers_metrics_and_clients_has_no_code_of_m
     assert of_managers(listed.decode().split()) == []
 
 
-def test_a_daemon_loads_only_the_parts_of_libraries_that_it_asks_for() -> None:
+def test_a_daemon_with_containers_loads_only_what_it_uses(tmp_path: Path) -> None:
+    """Its start fails at the state directory, after the imports. Then it loads what containers need."""
     program = """if True:
-        import sys
-        from swarmlet.node.memory import skip_unused_imports
-        skip_unused_imports()
-        import swarmlet.network.dataplane, swarmlet.runtime.docker.runtime
-        assert not sys.modules.get("pyroute2.ndb") and not sys.modules.get("charset_normalizer")
-        from pyroute2 import IPVS, IPRoute
-        assert IPRoute is sys.modules["pyroute2.iproute"].IPRoute
+        import json, os, sys
+        from swarmlet.cli.root import cli
+
+        def report(_status):
+            import swarmlet.network.dataplane, swarmlet.runtime.docker.runtime
+            from aiohttp.connector import _SSL_CONTEXT_VERIFIED as context
+            modules = [name for name, module in sys.modules.items() if module]
+            print(json.dumps([modules, context.cert_store_stats()["x509"], os.environ["SSL_CERT_FILE"]]))
+            # The rest of these packages is still there for whoever asks.
+            from docker import DockerClient
+            from pyroute2 import IPVS
+            from unittest import TestCase
+
+        os._exit = report
+        cli.main(sys.argv[1:])
     """
+    options = ["--state-dir", "/dev/null/state", "--socket", str(tmp_path / "socket")]
+    environment = {**os.environ, "SSL_CERT_FILE": requests.certs.where()}
 
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    output = subprocess.check_output([sys.executable, "-c", program, "daemon", *options], env=environment)
 
-    assert (done.returncode, done.stderr) == (0, "")
+    modules, authorities, bundle = json.loads(output)
+    assert UNUSED_WITH_CONTAINERS.intersection(modules) == set()
+    assert (authorities, bundle) == (0, requests.certs.where())
 
 
 def test_a_worker_loads_the_code_of_managers_when_it_is_promoted(short_tmp: Path) -> None:

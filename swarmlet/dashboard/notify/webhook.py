@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import json
 import os
+import ssl
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -90,10 +92,12 @@ async def post(url: str, body: dict[str, Any]) -> None:
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
     data = json.dumps(body, ensure_ascii=False).encode()
     try:
+        # aiohttp's own context lacks the system's authorities: see `node.memory`.
+        trust = await asyncio.to_thread(ssl.create_default_context)
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
             # A redirect would turn it into a GET, whose success means nothing.
-            session.post(url, data=data, headers=_HEADERS, allow_redirects=False) as response,
+            session.post(url, data=data, headers=_HEADERS, allow_redirects=False, ssl=trust) as response,
         ):
             status, retry_after = response.status, response.headers.get("Retry-After", "")
     except Exception as error:

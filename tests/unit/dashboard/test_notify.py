@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections import deque
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -15,6 +16,8 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.ca.root import RootCA
+from swarmlet.ca.route_certificates import sign_with_root
 from swarmlet.dashboard.notify import notifier, tracker, webhook
 from swarmlet.dashboard.notify.tracker import Tracker
 from swarmlet.dashboard.problems import CRITICAL, WARNING, Problem
@@ -176,6 +179,29 @@ async def test_a_post_is_retried_and_the_next_leader_only_tells_the_end(quick) -
     assert first["text"].startswith("Critical: Node lost is down\nIts daemon does not respond")
     assert second["message"].startswith("Resolved: Node lost is down\nSwarm ")
     assert [each["status"] for body in (first, second) for each in body["problems"]] == ["new", "resolved"]
+
+
+async def test_a_post_trusts_the_authorities_that_the_system_has_by_then(tmp_path, monkeypatch) -> None:
+    now = datetime.now(UTC)
+    root = RootCA.create(now)
+    issued = sign_with_root(root, "localhost", now)
+    (tmp_path / "server.pem").write_bytes(issued.chain_pem.encode() + issued.key_pem)
+    (tmp_path / "root.pem").write_bytes(root.certificate_pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem")
+
+    async def take(_request):
+        return web.Response(status=204)
+
+    application = web.Application()
+    application.router.add_post("/", take)
+    server = TestServer(application)
+    await server.start_server(ssl=context)
+    async with server:
+        with pytest.raises(webhook.PostFailed, match="certificate"):
+            await webhook.post(f"https://localhost:{server.port}/", {})
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
+        await webhook.post(f"https://localhost:{server.port}/", {})
 
 
 async def test_the_url_is_in_no_log_error_or_response(quick) -> None:
