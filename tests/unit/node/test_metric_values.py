@@ -177,7 +177,7 @@ def test_a_histogram_is_shown_as_prometheus_counts_it() -> None:
     for value in (1, 2, 3, 50):
         sizes.observe(value)
     samples = Samples()
-    samples.fill_info(c.STATUS_BATCH, sizes)
+    samples.add(c.STATUS_BATCH, sizes)
 
     lines = exposition(samples).decode().splitlines()
 
