@@ -109,7 +109,7 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
 
     lab.swarmlet("service", "rollback", "shop_web")
     lab.lab("kill", "worker1")
-    lab.repair()
+    lab.mend()
     lab.until(lambda: lab.replicas("shop_web").startswith("2/2"), "both tasks", timeout=90)
 
     for slot in ("web.1", "web.2"):

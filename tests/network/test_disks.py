@@ -206,7 +206,7 @@ def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(hos
     settings = host.hosts.layout.node("worker1").directory / "daemon.json"
     settings.write_text(json.dumps({"log-opts": {"max-size": "77m"}}))
     host.restart_engine("true")
-    lab.repair()
+    lab.mend()
     lab.swarmlet("service", "rollback", "app", timeout=120)
     assert host.of_task("{{.Config.Labels.number}}") == str(UPDATES - 1)
     assert json.loads(host.of_task("{{json .HostConfig.LogConfig.Config}}")) == {"max-size": "77m"}

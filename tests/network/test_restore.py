@@ -242,7 +242,7 @@ def test_the_next_restore_works_after_a_loss_during_one(shop, lost):
             lab.lab("kill", leader if lost == "leader" else target)
             output = interrupted.communicate(timeout=120)[0]
             assert interrupted.returncode == 1 and ("run it again" if lost == "leader" else target) in output
-    lab.repair()
+    lab.mend()
 
     assert shop.rows() == rows
     shop.set_restore_command(PSQL)
@@ -262,7 +262,7 @@ def test_a_volume_of_a_lost_node_comes_back_on_another_and_the_old_copy_stays_un
     shop.restore("shop_uploads")
 
     assert shop.web("cat /data/photo") == "second"
-    lab.repair()
+    lab.mend()
     assert shop.node_of("shop_web") != home
     copies = lab.rows("volume", "ls", "-f", "name=shop_uploads", "-f", f"node={home}")
     assert all("superseded" in copy["Copy"] for copy in copies)

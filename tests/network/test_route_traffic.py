@@ -36,7 +36,7 @@ def site(tmp_path_factory):
         )
         dashboard = f"{site.addresses['manager1']}:8377"
         restart_daemon(site.commands, "manager1", "--metrics-addr", METRICS, "--dashboard-addr", dashboard)
-        site.commands.repair()
+        site.commands.mend()
         site.create("shop", "--route", f"{SHOP}:8000", "--constraint", "node.role==worker")
         yield site
 

@@ -264,7 +264,7 @@ def test_a_task_stops_only_after_its_requests(site):
 async def test_a_browser_follows_the_redirect_opens_a_websocket_and_finds_the_route_on_the_dashboard(site):
     manager = site.addresses["manager1"]
     await asyncio.to_thread(restart_daemon, site.commands, "manager1", "--dashboard-addr", f"{manager}:8377")
-    await asyncio.to_thread(site.commands.repair)
+    await asyncio.to_thread(site.commands.mend)
     echo = f"""new Promise((done) => {{
         const socket = new WebSocket("wss://{SHOP}/");
         socket.onopen = () => socket.send("hello");

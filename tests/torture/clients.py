@@ -32,7 +32,7 @@ class Progress:
 
     acknowledged_at: list[float] = field(default_factory=list)
     """By the monotonic clock, when each acknowledged write was asked."""
-    result_or_raise: asyncio.Event = field(default_factory=asyncio.Event)
+    told: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def write_asked_after(self, moment: float) -> None:
         """Returns when a write was acknowledged that was asked after `moment`."""

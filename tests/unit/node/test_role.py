@@ -41,7 +41,7 @@ class Node:
         self.has_manager = True
         self.starts.append("manager")
 
-    def fill_info(self, desired: pb.NodeRole.ValueType) -> None:
+    def tell(self, desired: pb.NodeRole.ValueType) -> None:
         self.wanted = desired
         self.follower.wants(desired)
 
@@ -72,15 +72,15 @@ async def manager() -> AsyncIterator[Node]:
 
 
 async def test_a_promoted_worker_becomes_a_manager_once(worker: Node) -> None:
-    worker.fill_info(MANAGER)
-    worker.fill_info(MANAGER)
+    worker.tell(MANAGER)
+    worker.tell(MANAGER)
     await settled()
 
     assert (worker.certified, worker.starts) == (MANAGER, ["manager"])
 
 
 async def test_a_demoted_manager_is_one_until_the_group_has_let_go_of_it(manager: Node) -> None:
-    manager.fill_info(WORKER)
+    manager.tell(WORKER)
     await settled()
     assert manager.certified == MANAGER
 
@@ -92,10 +92,10 @@ async def test_a_demoted_manager_is_one_until_the_group_has_let_go_of_it(manager
 
 
 async def test_a_manager_that_is_promoted_again_while_it_ends_becomes_one_again(manager: Node) -> None:
-    manager.fill_info(WORKER)
+    manager.tell(WORKER)
     async with manager.follower.changing:
         manager.has_manager = False
-        manager.fill_info(MANAGER)
+        manager.tell(MANAGER)
         await settled()
         assert manager.starts == []
     manager.follower.manager_ended()
@@ -113,7 +113,7 @@ async def test_a_manager_that_could_not_begin_is_tried_again(
         OSError(errno.ENOSPC, "no space left on device"),
     ]
 
-    worker.fill_info(MANAGER)
+    worker.tell(MANAGER)
     await settled()
 
     assert worker.starts == ["manager"]
