@@ -22,6 +22,7 @@ from swarmlet.network.desired_state import mac_of
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NameTable
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.traffic import Traffic
@@ -99,6 +100,26 @@ async def test_a_client_that_asks_from_the_same_port_again_is_answered_by_the_ne
             assert await asyncio.to_thread(within, container, asked_again) == ["10.99.0.2"]
         finally:
             await sandbox.close()
+
+
+async def test_rules_for_names_are_listed_only_after_a_change_and_then_repaired(
+    container, monkeypatch
+) -> None:
+    sandbox = a_sandbox(container)
+    await sandbox.open()
+    try:
+        for _ in range(2):
+            await sandbox.sync(SandboxSpec, verify=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(Nft, "listed", lambda *_, **__: pytest.fail("they were listed"))
+            await sandbox.sync(SandboxSpec, verify=True)
+
+        await sandbox.run(lambda: Nft().run("delete table ip swarmlet_names"))
+        await sandbox.sync(SandboxSpec, verify=True)
+
+        assert await sandbox.run(lambda: Nft().listed("list table ip swarmlet_names"))
+    finally:
+        await sandbox.close()
 
 
 async def test_routers_are_ignored_on_cluster_networks_with_ipv6_alone(container: Path) -> None:

@@ -16,7 +16,7 @@ from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.server import DnsServer
 from swarmlet.network.dns.upstream import Nameserver, Upstream
-from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netfilter.libnftables import Nft, generation
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import Address
@@ -128,6 +128,8 @@ class _Listener:
         self._namespace: Namespace | None = None
         self._port = 0
         self._nft: Nft | None = None
+        self._intact_at: int | None = None
+        """The generation of nftables at which the rules were last found as they should be."""
 
     async def open(self, namespace: Namespace) -> None:
         self._namespace = namespace
@@ -161,7 +163,7 @@ class _Listener:
         try:
             udp, tcp = _bound(0)
             self._port = udp.getsockname()[1]
-            self._nft = Nft()
+            self._nft, self._intact_at = Nft(), None
             self.repair()
         except FailedPrecondition as error:
             self._nft = None
@@ -181,7 +183,7 @@ class _Listener:
         return udp, tcp
 
     def repair(self) -> bool:
-        if self._nft is None:
+        if self._nft is None or (seen := generation()) == self._intact_at:
             return False
         table = self._table
         listed = self._nft.listed(f"list table {table}")
@@ -194,6 +196,7 @@ class _Listener:
             for protocol in ("udp", "tcp")
         ]
         if len(rules) == len(leads) and all(f"'port': {self._port}" in str(rule) for rule in rules):
+            self._intact_at = seen
             return False
         self._nft.run(
             f"add table {table}\ndelete table {table}\nadd table {table}\n"
