@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
 import structlog
@@ -163,7 +163,7 @@ class ReconcileLoop:
 
     def offer(self, changes: Iterable[Change]) -> None:
         """Queues the keys that the changes affect, and wakes the loop if there are any."""
-        self._add(key for change in changes for key in self._controller.keys(change))
+        self._add(chain.from_iterable(map(self._controller.keys, changes)))
 
     def overflow(self) -> None:
         """Schedules planning all keys again."""

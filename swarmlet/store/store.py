@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -25,7 +24,7 @@ from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
 from swarmlet.store.authors import acting_as
 from swarmlet.store.snapshot import Restoring, encoded_state
-from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, unwrap
+from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, copy_of, unwrap
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.transaction import CHANGES_MAX, Unit
 from swarmlet.store.transaction import Transaction as Transaction  # for callers of `update` and `batch`
@@ -336,7 +335,7 @@ class Store:
         if write.kind == pb.CHANGE_KIND_DELETE:
             return Change(write.kind, index, write.table.remove(write.id), None, time)
         # A part of a message would keep the whole message in memory.
-        value = deepcopy(write.value)
+        value = copy_of(write.value)
         value.version.index = index
         value.created_at.CopyFrom(time if write.old is None else write.old.created_at)
         value.updated_at.CopyFrom(time)

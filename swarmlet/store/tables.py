@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count
 from typing import Any, Generic, TypeVar
 
+from google.protobuf.message import Message
+
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
@@ -47,6 +49,8 @@ T = TypeVar(
     pb.FollowedTag,
     pb.PushedImage,
 )
+
+M = TypeVar("M", bound=Message)
 
 IndexKeys = Callable[[T], Iterable[object]]
 
@@ -380,6 +384,13 @@ def unwrap(wrapped: pb.StoreObject) -> StoredObject:
         raise ValueError("store object without content: written by a newer version?")
     value: StoredObject = getattr(wrapped, field)
     return value
+
+
+def copy_of(value: M) -> M:
+    """Returns a copy that shares no memory with the message that `value` may be a part of."""
+    copy = type(value)()
+    copy.CopyFrom(value)
+    return copy
 
 
 def wrap(value: StoredObject) -> pb.StoreObject:

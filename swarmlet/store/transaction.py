@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from typing import cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound
 from swarmlet.store.authors import current_author
-from swarmlet.store.tables import KINDS, SlotKey, StoredObject, T, Tables, kind_of, slot_key, unwrap
+from swarmlet.store.tables import KINDS, SlotKey, StoredObject, T, Tables, copy_of, kind_of, slot_key, unwrap
 
 CHANGES_MAX = 48
 """Changes in one transaction: each keeps the event loop busy for some 100 µs, on every manager."""
@@ -91,7 +90,7 @@ class Transaction:
 
         Nothing is written when the block raises.
         """
-        changed = deepcopy(value)
+        changed = copy_of(value)
         yield changed
         self.update(changed)
 

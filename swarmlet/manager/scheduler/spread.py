@@ -93,7 +93,8 @@ class Branch:
         """Removes nodes until the first one passes the filters. They get no task within this pass."""
         while self._heap and not pipeline.passes(self._heap[0][1]):
             heapq.heappop(self._heap)
-            yield
+            if len(self._heap) % NODES_AT_A_TIME == 0:
+                yield
 
     def _rank(self, account: NodeInfo, failures: int) -> _Rank:
         return (

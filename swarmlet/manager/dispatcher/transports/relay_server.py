@@ -219,7 +219,7 @@ class _Link(Connection):
         for order in orders:
             if len(order.tail) >= TAIL_BYTES_KEPT_MIN:
                 self._keep_tail(order)
-            self._write(order)
+        self._write(*orders)
 
     def _keep_tail(self, order: pb.RelayOrder) -> None:
         known = self._tails.get(order.tail)
@@ -232,8 +232,8 @@ class _Link(Connection):
         if len(self._tails) > TAILS_KEPT:
             del self._tails[next(iter(self._tails))]
 
-    def _write(self, order: pb.RelayOrder) -> None:
-        self.write(framed(order.SerializeToString()))
+    def _write(self, *orders: pb.RelayOrder) -> None:
+        self.write(b"".join(framed(order.SerializeToString()) for order in orders))
 
 
 class _Relayed:
